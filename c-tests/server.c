@@ -225,9 +225,8 @@ static void servers_with_one_list_bootstrap_their_cluster_together(void)
     CHECK(says(first, "the port is missing"), 1);
     CHECK(dqlite_server_set_cluster(first, all, 2), DQLITE_OK);
     CHECK(dqlite_server_set_cluster(second, all, 2), DQLITE_OK);
+    /* With a list, this only permits the bootstrap, which still has both servers. */
     CHECK(dqlite_server_set_auto_bootstrap(first, true), DQLITE_OK);
-    CHECK(dqlite_server_start(first), DQLITE_ERROR);
-    CHECK(dqlite_server_set_auto_bootstrap(first, false), DQLITE_OK);
     CHECK(pthread_create(&thread, NULL, start, second), 0);
     CHECK(dqlite_server_start(first), DQLITE_OK);
     pthread_join(thread, &result);

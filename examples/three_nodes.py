@@ -86,6 +86,7 @@ class ThreeNodes:
     def start_nodes(self) -> None:
         for address in self.nodes:
             self.start_node(address)
+        self.run(self.program, "init", "-s", self.servers)
         self.leader()
 
     def query(self, database: str, sql: str) -> list[str]:

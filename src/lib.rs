@@ -20,6 +20,9 @@
 //! # }
 //! ```
 //!
+//! The first start waits until the command `dqlite init` creates the cluster, unless the program asks for
+//! that with `NodeBuilder::auto_bootstrap`, or all addresses are loopback addresses.
+//!
 //! | start with | in order to |
 //! |---|---|
 //! | `Node` | run one server of a cluster inside this program |

@@ -184,18 +184,22 @@ pub use dqlite_protocol::resource_limits;
 /// Parsing of durations and sizes with units, as users type them.
 pub use dqlite_protocol::units;
 
-/// Startup of the node that `dqlite serve` runs.
+/// Startup of the node that `dqlite serve` runs, and the creation of its cluster.
 pub mod starting {
     use crate::member::app::{Node, NodeBuilder, NodeError};
+    pub use crate::member::bootstrap::ClusterWait;
+    pub use crate::member::bootstrap::init::{InitError, InitOutcome, create_cluster};
     pub use crate::node::StartObstacle;
     pub use crate::store::{CLONE_MARK, OTHER_CLUSTER_MARK, read_mark};
 
     /// Starts a node. If the start fails for a common reason, the error comes with a [`StartObstacle`] that
     /// identifies the reason. `progress` receives a line every few seconds while a server is loading data.
+    /// `wait` receives the reason after each poll while an empty node waits for its cluster.
     pub async fn start(
         builder: NodeBuilder,
         progress: tokio::sync::mpsc::Sender<String>,
+        wait: tokio::sync::watch::Sender<ClusterWait>,
     ) -> Result<Node, (NodeError, Option<StartObstacle>)> {
-        builder.report_progress(progress).start_explained().await
+        builder.report_progress(progress).report_wait(wait).start_explained().await
     }
 }

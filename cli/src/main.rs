@@ -15,7 +15,7 @@
 //!
 //! * `shell`: the SQL shell.
 //! * `serve`: runs a node. `certificate`: creates TLS certificates.
-//! * `cluster`: shows and changes the servers of a running cluster. This module also has the connection
+//! * `cluster`: creates a cluster, and shows and changes its servers. This module also has the connection
 //!   options that the other subcommands share.
 //! * `database`: lists, copies and deletes databases, and limits their size.
 //! * `backup`: makes backups. `restore`: replaces the content of a database from a file or a backup.
@@ -71,7 +71,7 @@ mod undo;
 
 use std::process::ExitCode;
 
-use cluster::{address_change, blockers, maintenance, members, status};
+use cluster::{address_change, blockers, init, maintenance, members, status};
 use command_line::{CommandGroup, entry};
 use run::lock::guard;
 
@@ -79,6 +79,7 @@ use run::lock::guard;
 fn subcommands() -> Vec<CommandGroup> {
     let nodes = vec![
         entry("serve", serve::run),
+        entry("init", init::run),
         entry("probe", serve::probe::run),
         entry("certificate", certificate::run),
     ];

@@ -185,7 +185,7 @@ pub unsafe extern "C" fn dqlite_server_set_address(
 
 /// If `on` is true, the first start bootstraps a new cluster with this server as its only voter. The default
 /// is false. Later starts ignore the setting and rejoin the existing cluster. The setting cannot be combined
-/// with dqlite_server_set_auto_join.
+/// with dqlite_server_set_auto_join. With dqlite_server_set_cluster, the new cluster has all listed servers.
 ///
 /// Since 1.15.1.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
@@ -221,21 +221,22 @@ pub unsafe extern "C" fn dqlite_server_set_auto_join(
 
 /// Sets the addresses of all `n` servers of the cluster. Pass the same list to every server at every start;
 /// the servers may then start in any order. A server's own address may be left out of its list. This function
-/// is an alternative to dqlite_server_set_auto_bootstrap and dqlite_server_set_auto_join, and cannot be
-/// combined with them.
+/// implies dqlite_server_enable_role_management, with up to 3 stand-bys. It cannot be combined with
+/// dqlite_server_set_auto_join.
 ///
 /// At its first start, the server contacts all listed servers:
 ///
 /// - If they already have a cluster, the server joins it. If the cluster had a server at this address before,
-///   the new server takes over that server's id and role. Otherwise it is added as a spare.
-/// - If every listed server replies that it has no cluster, they bootstrap a new cluster together. Up to 3 of
-///   them become voters, or 5 if at least 5 are listed, or 7 if at least 7 are listed. The rest become
-///   stand-bys.
+///   the new server takes over that server's id and role. Otherwise it is added.
+/// - If every listed server replies that it has no cluster, they wait until the command `dqlite init` creates
+///   one. Up to 3 of them become voters, or 5 if at least 5 are listed, or 7 if at least 7 are listed. The
+///   rest become stand-bys. The command is not needed if all addresses are loopback addresses, or if all
+///   servers have dqlite_server_set_auto_bootstrap.
 ///
-/// So a server that has lost its directory never bootstraps a second cluster.
+/// So servers that have lost their directories do not bootstrap a second cluster.
 ///
-/// dqlite_server_start waits at most 30 seconds for the other servers, and may be retried. If one application
-/// starts several servers of a new cluster, it must therefore start each of them on a separate thread.
+/// dqlite_server_start waits at most 30 seconds for a cluster, and may be retried. If one application starts
+/// several servers of a new cluster, it must therefore start each of them on a separate thread.
 ///
 /// Each call replaces the list of earlier calls. The function copies the array and its strings. If `n` is 0,
 /// `addrs` may be NULL and the setting is turned off.
@@ -315,7 +316,8 @@ pub unsafe extern "C" fn dqlite_server_set_connect_func(
 /// that joins stays a spare until a client gives it another role. The cluster would then stop working when
 /// its first server is lost.
 ///
-/// Call this function on all servers of a cluster. It takes effect at the next start.
+/// Call this function on all servers of a cluster, unless they have dqlite_server_set_cluster, which implies
+/// it. It takes effect at the next start.
 ///
 /// Not in C dqlite.
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL

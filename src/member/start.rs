@@ -13,6 +13,7 @@
 //! 3. If the application has supplied the addresses of all servers and this server has not joined a cluster
 //!    yet, poll those servers (see [`BootstrapOrJoin`]). Their replies determine whether this server
 //!    bootstraps or joins, and under which id. That id replaces the caller's choice, and is stored at once.
+//!    An empty server without any addresses takes this step too, to wait for the permission to bootstrap.
 //! 4. Start the `RawNode`.
 //! 5. Store the identity, if the identity is new or the address has changed.
 //!
@@ -26,7 +27,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use super::bootstrap::{self, BootstrapOrJoin};
+use tokio::sync::watch;
+
+use super::bootstrap::{self, BootstrapOrJoin, ClusterWait};
 use super::identity::{self, IdentityFormat};
 use super::membership_thread::{MembershipThread, MembershipThreadHandle, for_node};
 use super::scrub::OwnFiles;
@@ -65,6 +68,10 @@ pub struct Setup {
     pub cluster: Vec<String>,
     /// The desired number of voters, if the application has set it.
     pub voters: Option<u32>,
+    /// Whether an empty server may bootstrap a cluster without `dqlite init`.
+    pub auto_bootstrap: bool,
+    /// Receives the reason while the first start waits for a cluster.
+    pub wait_listener: Option<watch::Sender<ClusterWait>>,
     /// How long the first start may take to bootstrap or join a cluster with the servers in `cluster`.
     pub bootstrap_timeout: Duration,
     /// Time between two fetches of the list of servers from the leader.
@@ -196,6 +203,8 @@ impl Setup {
             metrics_address: None,
             cluster: Vec::new(),
             voters: None,
+            auto_bootstrap: false,
+            wait_listener: None,
             bootstrap_timeout: Duration::from_millis(NODE_JOIN_TIMEOUT_MS),
             refresh_period: Duration::from_millis(SERVER_REFRESH_PERIOD_MS),
         }
@@ -233,12 +242,14 @@ impl Setup {
             node.set_address(&identity.own.address);
         }
         check_address_change(&node, directory, &identity, &self.cluster)?;
-        if !self.cluster.is_empty() && (identity.is_new || identity.must_join) {
+        if self.must_find_place(home, &identity) {
             let bootstrap_or_join = BootstrapOrJoin {
                 directory,
                 listed: &self.cluster,
                 voters: self.voters,
                 earlier_id: (!identity.is_new).then_some(identity.own.id),
+                auto_bootstrap: self.auto_bootstrap,
+                listener: self.wait_listener.as_ref(),
                 timeout: self.bootstrap_timeout,
                 is_cancelled,
             };
@@ -293,6 +304,23 @@ impl Setup {
             refresh_period: self.refresh_period,
             scrub_period: self.settings.scrub_period,
         })
+    }
+
+    /// Whether the server must wait in [`BootstrapOrJoin`] before its node starts.
+    fn must_find_place(&self, home: &impl MemberDirectory, identity: &MemberIdentity) -> bool {
+        if !self.cluster.is_empty() && (identity.is_new || identity.must_join) {
+            return true;
+        }
+        // Otherwise the wait is only for a server whose node would bootstrap a cluster alone.
+        let own = &identity.own.address;
+        let known = identity.known.iter().map(|server| &server.address);
+        let is_alone = known.chain(&home.named()).all(|address| address == own) && !identity.has_lost_list;
+        if !is_alone || self.auto_bootstrap || bootstrap::is_trial(own, &[]) {
+            return false;
+        }
+        // A node that has run and has lost only its log is damaged. Its start reports that.
+        let has_run = !identity.is_new && home.directory().join("metadata1").exists();
+        !has_run && !identity::has_log(home.directory())
     }
 
     fn create_node(&self, home: &impl MemberDirectory, own: &Server) -> Result<RawNode, MemberStartError> {
@@ -358,7 +386,7 @@ fn check_address_change(
     let check = || async { Ok(check_before_start(&connect, directory, &moved, former, list).await) };
     // Hold the directory's lock during the check. A second start on the original's own directory then fails
     // on the lock, and is not mistaken for a clone.
-    node.before_start_with_socket(|_, _| bootstrap::block_on(check))??
+    node.before_start_with_socket(|_, _, _| bootstrap::block_on(check))??
         .map_err(MemberStartError::PossibleClone)
 }
 

@@ -440,19 +440,19 @@ impl RawNode {
         })
     }
 
-    /// Calls `work` with the bound socket and the TLS configuration, while holding the lock of the data
-    /// directory.
+    /// Calls `work` with the bound sockets for clients and for metrics, and with the TLS configuration, while
+    /// holding the lock of the data directory.
     ///
     /// This lets a server talk to its peers before its node starts. Incoming connections that `work` does not
     /// accept remain in the socket's backlog until the start.
     pub fn before_start_with_socket<T>(
         &self,
-        work: impl FnOnce(&BoundSocket, Option<Arc<Tls>>) -> T,
+        work: impl FnOnce(&BoundSocket, Option<&BoundSocket>, Option<Arc<Tls>>) -> T,
     ) -> Result<T, Error> {
         let lifecycle = self.lifecycle.lock();
         let LifecycleStage::Created(Some(socket)) = &lifecycle.stage else { return Err(not_before_start()) };
         let _locked = self.directory.lock()?;
-        Ok(work(socket, lifecycle.settings.tls.clone()))
+        Ok(work(socket, lifecycle.metrics.as_ref(), lifecycle.settings.tls.clone()))
     }
 
     /// Returns the address under which the cluster knows this server.

@@ -2,6 +2,7 @@
 //! again after the loss of a disk. See `src/member/bootstrap/`.
 
 use crate::support::*;
+use dqlite::tooling::starting::create_cluster;
 use dqlite::{Node, NodeBuilder, NodeError, Role, params};
 use std::fs;
 use tokio::task::JoinHandle;
@@ -235,4 +236,70 @@ async fn servers_of_the_c_api_bootstrap_their_cluster_and_find_it_again() {
     again.start().unwrap();
     assert_eq!((again.id(), client.servers().await.unwrap()), (servers[0].id(), before));
     client.database("app").execute("INSERT INTO t VALUES (1)", params![]).await.unwrap();
+}
+
+/// Returns the builder of a node whose address is no loopback address. Its connect function leads the name
+/// `dbN:1` to the Nth server of `all`.
+fn named(all: &Cluster, number: usize) -> NodeBuilder {
+    let sockets: Vec<_> = all.iter().map(|one| one.address).collect();
+    let connect = move |name: &str| {
+        let number: usize = name[2..3].parse().unwrap();
+        Ok(std::net::TcpStream::connect(sockets[number])?.into())
+    };
+    let builder = Node::builder(all[number].directory.path(), format!("db{number}:1"));
+    builder.listen_on(all[number].address).connect_with(connect).join_timeout(max_wait())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_node_on_a_network_bootstraps_alone_only_if_its_program_asks_for_that() {
+    let all = servers(1);
+    for builder in [named(&all, 0), named(&all, 0).join(["db0:1"]), named(&all, 0).cluster(["db0:1"])] {
+        waits_because(builder, "run 'dqlite init -s db0:1'").await;
+    }
+    let node = named(&all, 0).auto_bootstrap(true).start().await.unwrap();
+    write(&node).await;
+    node.stop().await.unwrap();
+    let node = named(&all, 0).start().await.unwrap();
+    assert_eq!(rows(&node).await, 1);
+    node.stop().await.unwrap();
+    // The files with the identity alone are no cluster.
+    for file in fs::read_dir(all[0].directory.path()).unwrap().map(|file| file.unwrap().path()) {
+        if file.extension().is_none_or(|extension| extension != "yaml") {
+            fs::remove_file(file).unwrap();
+        }
+    }
+    waits_because(named(&all, 0), "dqlite init").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn listed_nodes_on_a_network_bootstrap_only_if_each_has_the_permission() {
+    let all = servers(2);
+    let listed = |number| named(&all, number).cluster(["db0:1", "db1:1"]);
+    let first = launch(listed(0).auto_bootstrap(true));
+    let second = launch(listed(1));
+    // This is also the state after `dqlite init` was interrupted between the two nodes.
+    wait_until("the plan of the first", || all[0].has("founding.yaml"));
+    tokio::time::sleep(BRIEFLY).await;
+    assert!(!first.is_finished() && !all[1].has("founding.yaml"));
+    let outcome = create_cluster(&all.addresses(), None, max_wait(), |_| {}).await.unwrap();
+    assert!(outcome.is_created && outcome.servers.len() == 2, "{outcome:?}");
+    let nodes = [first.await.unwrap().unwrap(), second.await.unwrap().unwrap()];
+    write(&nodes[0]).await;
+    assert_eq!(rows(&nodes[1]).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn servers_of_the_c_api_that_join_with_a_list_get_a_copy() {
+    let all = servers(3);
+    let servers = [0, 1, 2].map(|n| all[n].c_server());
+    for server in &servers {
+        server.set_cluster(vec![all[0].address.to_string()]);
+        server.start().unwrap();
+    }
+    let client = all.client().build();
+    let deadline = std::time::Instant::now() + max_wait();
+    while client.servers().await.unwrap().iter().any(|server| server.role != Role::Voter) {
+        assert!(std::time::Instant::now() < deadline, "the servers that have joined remain spares");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }

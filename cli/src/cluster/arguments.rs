@@ -150,7 +150,7 @@ impl ClusterArguments {
 
     /// Returns the addresses of `--servers`, with each `file://` entry replaced by the addresses in that
     /// file.
-    fn addresses(&self) -> Result<Vec<String>> {
+    pub(super) fn addresses(&self) -> Result<Vec<String>> {
         let mut addresses = Vec::new();
         for server in &self.servers {
             match server.strip_prefix("file://") {

@@ -14,6 +14,7 @@
 //!
 //! # Subcommands
 //!
+//! * `init`: `init`, which creates a cluster from waiting nodes.
 //! * `members`: `add`, `remove`, `assign` and `reconfigure`, which add and remove servers, and change their
 //!   roles, for example from voter to non-voter.
 //! * `maintenance`: `transfer`, which moves the leadership; `drain`, which prepares a server for maintenance;
@@ -26,6 +27,7 @@ pub mod address_change;
 pub mod arguments;
 pub mod blockers;
 pub mod change;
+pub mod init;
 pub mod json;
 mod loading;
 pub mod locks;

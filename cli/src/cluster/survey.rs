@@ -235,7 +235,8 @@ fn why_no_list(answers: &[(String, SurveyResponse)]) -> anyhow::Error {
     let reasons = |separator: &str| -> Vec<String> {
         let reasons = answers.iter().map(|(address, answer)| match answer {
             Err(reason) if !is_waiting(answer) => format!("{address}{separator}{reason}"),
-            _ => format!("{address} belongs to no cluster yet"),
+            Err(_) => format!("{address} is empty and belongs to no cluster yet"),
+            Ok(_) => format!("{address} belongs to no cluster yet"),
         });
         reasons.collect()
     };
@@ -246,8 +247,8 @@ fn why_no_list(answers: &[(String, SurveyResponse)]) -> anyhow::Error {
         };
     }
     let advice = if answers.iter().any(|(_, answer)| is_waiting(answer)) {
-        "A new cluster forms once all its nodes run: ask again in a few seconds. The log of a node says what \
-         it waits for"
+        "If these nodes have had data, check that their volumes are mounted. To create a new cluster, start \
+         all its nodes and run `dqlite init`. The log of a node says what it waits for"
     } else {
         "If the nodes are still starting, ask again in a few seconds. Otherwise start them, or check the \
          addresses"

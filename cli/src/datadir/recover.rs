@@ -29,6 +29,7 @@
 //! because of its higher term. It warns of possible loss, because two directories are fewer than half of
 //! five: S1, S2 and S3 may have committed an entry that never reached S4 or S5.
 
+use std::io::{IsTerminal, stdin};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -263,8 +264,8 @@ fn choose<'a>(
 }
 
 /// Implements the shell command `.reconfigure`: forces the servers in the file `list`, which has the format
-/// of `cluster.yaml`, into the data directory of a stopped node. Unlike `dqlite recover`, this does not ask
-/// for confirmation.
+/// of `cluster.yaml`, into the data directory of a stopped node. It asks for confirmation only in a
+/// terminal, because the scripts for go-dqlite's shell expect no question.
 pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
     let in_list = || list.display().to_string();
     list.metadata().with_context(in_list)?;
@@ -288,6 +289,12 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
     let identity = DirectoryIdentity::of(directory);
     let kept = CandidateDirectory { directory: directory.to_owned(), contents, identity };
     server_list::check_addresses(&configuration, kept.configuration()).with_context(in_list)?;
+    let question = format!(
+        "This forces the servers of {} into {shown}. Commits that only other directories have are then lost. \
+         Write this list of servers?",
+        list.display()
+    );
+    consent::demand(&Consent { yes: !stdin().is_terminal(), json: false }, &question)?;
     write(&kept, &configuration, Purpose::Successor)?;
     if let Some(own) = kept.identity.server() {
         let id = own.id;

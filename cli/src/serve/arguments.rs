@@ -21,14 +21,17 @@ use crate::cluster::arguments::{TlsArguments, address, positive};
 use crate::extensions::ExtensionArguments;
 use crate::subcommand::{ProcessKind, Properties, Subcommand};
 
-/// Runs a node, which creates a new cluster or joins an existing one
+/// Runs a node of a cluster
+///
+/// A node with an empty data directory joins its cluster, or waits until `dqlite init` creates one. Only if
+/// its own address and all listed ones are loopback addresses does a new cluster form by itself.
 ///
 /// The node runs in the foreground until it receives SIGTERM or you press Ctrl-C. Before it exits, the node
 /// hands its roles as leader and voter over to other nodes, if any can take them.
 ///
 /// In a systemd unit with Type=notify, the node reports that it is ready once it has received the cluster's
 /// data and is able to vote. The node also reports that it is ready if too few other nodes are running to
-/// elect a leader, so that you can start the nodes of a stopped cluster one after another.
+/// elect a leader, or while it waits for its cluster, so that you can start the nodes one after another.
 ///
 /// Example: dqlite serve --dir data --cluster 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001
 #[derive(clap::Args)]
@@ -43,18 +46,17 @@ pub struct ServeArguments {
     #[arg(long, value_name = "ADDRESS", value_parser = address, required_unless_present = "cluster")]
     address: Option<String>,
     /// Addresses of all nodes of the cluster, separated by commas. Give every node the same list at every
-    /// start. A new cluster is bootstrapped once all listed nodes are running. If the cluster already exists,
-    /// a node with an empty data directory joins it, and replaces any earlier node that had the same address.
-    /// One DNS name in the list may resolve to several nodes
+    /// start. If the cluster already exists, a node with an empty data directory joins it, and replaces any
+    /// earlier node that had the same address. One DNS name in the list may resolve to several nodes
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
     pub(super) cluster: Vec<String>,
     /// Addresses of nodes of an existing cluster that this node should join, separated by commas. If you give
-    /// neither --join nor --cluster, a node with an empty data directory bootstraps a new single-node cluster
+    /// neither --join nor --cluster, `dqlite init` creates a cluster with only this node
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
     #[arg(conflicts_with = "cluster")]
     pub(super) join: Vec<String>,
     /// Maximum time that the node may take to bootstrap or join a cluster at its first start. A number
-    /// without a unit means seconds. The default is 30s with --join, and no limit with --cluster
+    /// without a unit means seconds. The default is 30s with --join, and otherwise no limit
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     join_timeout: Option<Duration>,
     /// Local address on which the node accepts connections, if that differs from --address, for example
@@ -180,13 +182,11 @@ pub struct ServeArguments {
 
 impl Subcommand for ServeArguments {
     fn properties(&mut self) -> Properties<'_> {
-        let is_alone = self.join.is_empty() && self.cluster.is_empty();
         let manual_roles = "with --no-role-management, you set the roles yourself with `assign`";
         Properties::default()
             .kind(ProcessKind::Service)
             // A node has done its work even if nobody has read its output.
             .ignoring_lost_output()
-            .unused_if(is_alone, &["join-timeout"], "it needs --join or --cluster")
             .unused_if(self.no_role_management, &["standbys"], manual_roles)
             .unused_if(self.no_role_management && self.cluster.is_empty(), &["voters"], manual_roles)
     }
@@ -271,9 +271,9 @@ impl ServeArguments {
 
     /// Returns a builder for the node at `address`, with all options applied.
     pub(super) fn node(&self, address: &str) -> NodeBuilder {
-        // With `--cluster`, wait without a time limit by default. The machines of a new cluster may be set up
-        // hours apart.
-        let join_timeout = self.join_timeout.or((!self.cluster.is_empty()).then_some(Duration::MAX));
+        // Only joining has a time limit by default. The machines of a new cluster may be set up hours apart.
+        let joins = self.join.iter().any(|other| other != address);
+        let join_timeout = self.join_timeout.or((!joins).then_some(Duration::MAX));
         let node = Node::builder(&self.dir, address)
             .cluster(&self.cluster)
             .join(&self.join)

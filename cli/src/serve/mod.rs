@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use dqlite::tooling::resource_limits::increase_nofile_limit;
-use dqlite::tooling::starting::{self, StartObstacle};
+use dqlite::tooling::starting::{self, ClusterWait, StartObstacle};
 use dqlite::{Event, Node, NodeError, Role, Server};
 use serde::Serialize;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -172,9 +172,11 @@ async fn serve(arguments: &ServeArguments, stops: &mut watch::Receiver<()>) -> R
         notify(&format!("STATUS=Looking for the cluster of {}", arguments.cluster.join(", ")));
     }
     let (progress, mut lines) = mpsc::channel(PROGRESS_LINES_MAX);
+    let (wait, waits) = watch::channel(ClusterWait::default());
     let node = tokio::select! {
+        never = readiness::report_wait_for_cluster(waits) => never,
         never = print_progress(&mut lines, arguments, true) => never,
-        started = starting::start(arguments.node(&address), progress) => {
+        started = starting::start(arguments.node(&address), progress, wait) => {
             started.map_err(|(error, obstacle)| anyhow!(arguments.explain(&address, &error, obstacle)))?
         }
         _ = stops.changed() => {

@@ -63,7 +63,7 @@ pub fn run(arguments: &ProbeArguments) -> CommandOutcome {
         ),
         Err(error) => format!(
             "no answer from {metrics}: {error}. Check that the node was started with this address in \
-             --metrics. A new node answers there only after it has found its cluster"
+             --metrics"
         ),
     };
     failed(false, &printable(&problem))

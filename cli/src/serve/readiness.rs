@@ -16,11 +16,16 @@
 //!
 //! The wait also ends in a few rarer cases in which it could last for ever, for example if the server has
 //! been removed from its cluster. [`until_waiting_cannot_help`] lists these cases.
+//!
+//! A node with an empty data directory may wait for its cluster before all this. The operator can run
+//! `dqlite init` only after `systemctl start` has returned, so systemd is notified during that wait too.
 
 use std::time::{Duration, Instant};
 
 use dqlite::tooling::readiness::{NotReady, why_not_ready};
+use dqlite::tooling::starting::ClusterWait;
 use dqlite::{Client, Node, Role};
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::ServeArguments;
@@ -38,6 +43,25 @@ const UNDECIDED_MAX: Duration = Duration::from_secs(15);
 /// Time after which the reason for the wait is printed. This is also the minimum time between two such
 /// messages.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// Tells systemd why an empty node waits for its cluster, and that the service has started. If the cluster
+/// exists, an election gets time to end first, so that a rolling replacement of disks does not go on early.
+pub async fn report_wait_for_cluster(mut waits: watch::Receiver<ClusterWait>) -> ! {
+    let begun = Instant::now();
+    let mut told = String::new();
+    while waits.changed().await.is_ok() {
+        let ClusterWait { reason, has_cluster } = waits.borrow_and_update().clone();
+        let mut state = format!("STATUS=Waiting for its cluster: {}", reason.replace('\n', " "));
+        if !has_cluster || begun.elapsed() > UNDECIDED_MAX {
+            state += "\nREADY=1";
+        }
+        if state != told {
+            notify(&state);
+            told = state;
+        }
+    }
+    std::future::pending().await
+}
 
 /// Waits until the node is ready, and returns `None`. If waiting would not make the node ready, returns early
 /// with a sentence that explains the situation to the user.

@@ -99,7 +99,6 @@ fn an_option_without_effect_is_an_error_but_its_variable_is_not() {
             "require-holder=a require-standby=a max-backup-age=5m require-members=a:1 leaving=a:1",
         ),
         (format!("mount {CLUSTER} /dev/null/d"), "alive"),
-        (SERVE.into(), "join-timeout=1"),
         (format!("{SERVE} --no-role-management"), "voters=1 standbys=1"),
         (format!("backup {CLUSTER} app file"), "keep=1 copy-every=1 store-every=1 part-size=5MiB"),
         (format!("backup {CLUSTER} app --continuous /dev/null/d"), "part-size=5MiB"),

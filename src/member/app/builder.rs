@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use super::{Node, NodeError, on_thread};
 use crate::defaults::Defaults;
+use crate::member::bootstrap::ClusterWait;
 use crate::member::start::Setup;
 use crate::net::connect::Connect;
 use crate::node::{Access, AutoRecovery, Rights, StartObstacle};
@@ -69,10 +70,11 @@ impl NodeBuilder {
     ///
     /// * If they already have a cluster, the node joins it. If the cluster had a server at this address
     ///   before, the node replaces that server.
-    /// * If every listed server replies that it has no cluster, they bootstrap a new cluster together.
+    /// * If every listed server replies that it has no cluster, the command `dqlite init` creates one.
+    ///   [`NodeBuilder::auto_bootstrap`] says when that command is not needed.
     /// * Until one of these happens, the start waits, at most for [`NodeBuilder::join_timeout`].
     ///
-    /// So a server that has lost its disk never bootstraps a second cluster.
+    /// So servers that have lost their disks do not bootstrap a second cluster.
     ///
     /// The cluster gets 3 voters, or 5 if at least 5 servers are listed, or 7 if at least 7 are listed.
     /// [`NodeBuilder::roles`] overrides this.
@@ -92,14 +94,25 @@ impl NodeBuilder {
     /// Sets the addresses of servers through which this node joins an existing cluster, as `HOST:PORT`. One
     /// running server is enough. This node's own address is ignored.
     ///
-    /// With this method, exactly one server of the cluster must start without a list, and that server
-    /// bootstraps the cluster. Later starts find the cluster from the data directory, so the list may be
+    /// With this method, exactly one server of the cluster must start without a list, and the cluster is
+    /// created on that server. Later starts find the cluster from the data directory, so the list may be
     /// given again or left out.
     ///
-    /// Prefer [`NodeBuilder::cluster`]. If the server without a list loses its disk while the other servers
-    /// are down, it bootstraps a second cluster.
+    /// Prefer [`NodeBuilder::cluster`], with which a server that has lost its disk takes its former place.
     pub fn join<A: ToString>(mut self, addresses: impl IntoIterator<Item = A>) -> NodeBuilder {
         self.join.extend(addresses.into_iter().map(|address| address.to_string()));
+        self
+    }
+
+    /// Sets whether a node with an empty data directory may bootstrap a new cluster by itself. The default is
+    /// false: the node waits for the command `dqlite init`, unless its own address and all listed ones are
+    /// loopback addresses.
+    ///
+    /// Pass true only at a start for which your user has asked for a new cluster. Otherwise a missing volume
+    /// leads to empty databases. With [`NodeBuilder::cluster`], all listed servers need this setting, and
+    /// they still join a cluster that exists. With [`NodeBuilder::join`], the setting has no effect.
+    pub fn auto_bootstrap(mut self, enabled: bool) -> NodeBuilder {
+        self.member.auto_bootstrap = enabled;
         self
     }
 
@@ -363,6 +376,12 @@ impl NodeBuilder {
     /// Sends a copy of each log line about the progress of loading to `lines`.
     pub(crate) fn report_progress(mut self, lines: tokio::sync::mpsc::Sender<String>) -> NodeBuilder {
         self.member.settings.progress_lines = Some(lines);
+        self
+    }
+
+    /// Sends the reason to `listener` while the first start waits for a cluster.
+    pub(crate) fn report_wait(mut self, listener: tokio::sync::watch::Sender<ClusterWait>) -> NodeBuilder {
+        self.member.wait_listener = Some(listener);
         self
     }
 

@@ -60,7 +60,8 @@ use files::StoredServerList;
 /// # }
 /// ```
 ///
-/// All methods may be called from any thread and in any async runtime.
+/// The first start waits until the command `dqlite init` creates the cluster; see
+/// [`NodeBuilder::auto_bootstrap`]. All methods may be called from any thread and in any async runtime.
 ///
 /// # Stopping
 ///

@@ -7,9 +7,9 @@
 //! the replies:
 //!
 //! * If any server is already a member of a cluster, join that cluster.
-//! * If every listed server replies that it is waiting too, compute the first Raft configuration (the *plan*)
-//!   and store it. Once every other server reports the same plan, start the Raft node with that
-//!   configuration.
+//! * If every listed server replies that it is waiting too, compute the first Raft configuration (the
+//!   *plan*). Store the plan if the bootstrap is permitted, for example by `dqlite init`. Once every other
+//!   server reports the same plan, start the Raft node with that configuration.
 //! * Otherwise wait, and give the operator the reason. For example, a listed server is down, the servers were
 //!   given different lists, or the replies come from two different clusters.
 //!
@@ -82,6 +82,8 @@ pub struct BootstrapInputs<'a> {
     pub earlier_id: Option<u64>,
     /// Whether that earlier start has received log entries from a leader.
     pub has_log: bool,
+    /// Whether the server may store a new plan.
+    pub is_permitted: bool,
     /// The replies, keyed by the address that was polled.
     pub answers: BTreeMap<String, SurveyReply>,
 }
@@ -96,7 +98,20 @@ impl BootstrapInputs<'_> {
                 self.own.address
             ));
         }
-        if self.clusters().next().is_some() { self.join() } else { self.bootstrap() }
+        if self.has_cluster() { self.join() } else { self.bootstrap() }
+    }
+
+    /// Whether a polled server has a cluster.
+    pub fn has_cluster(&self) -> bool {
+        self.clusters().next().is_some()
+    }
+
+    /// Returns the plan that this server would store if it were permitted to.
+    pub fn proposal(&self) -> Option<Vec<Server>> {
+        if self.is_address_taken() || self.has_cluster() {
+            return None;
+        }
+        self.founders().ok().map(|others| self.plan(&others))
     }
 
     /// Whether another running server uses this server's address. This server must not take over that
@@ -226,12 +241,12 @@ impl BootstrapInputs<'_> {
         }
     }
 
-    /// Decides for the case that no polled server has reported a cluster.
-    fn bootstrap(&self) -> BootstrapStep {
+    /// Returns the other servers of a new cluster, or the reason why no cluster may be bootstrapped.
+    fn founders(&self) -> Result<Vec<&WaitingServer>, String> {
         if self.has_log {
             let text = "its directory has entries of a cluster that it has begun to join, so it will not \
                         bootstrap a new cluster. Start the servers of that cluster";
-            return BootstrapStep::Wait(text.into());
+            return Err(text.into());
         }
         let mut others = Vec::new();
         let mut missing = Vec::new();
@@ -251,19 +266,28 @@ impl BootstrapInputs<'_> {
         }
         if !missing.is_empty() {
             let rule = "a cluster is founded only when every listed server answers that it has none";
-            return BootstrapStep::Wait(format!("{}; {rule}", missing.join(", ")));
+            return Err(format!("{}; {rule}", missing.join(", ")));
         }
-        let plan = self.plan(&others);
-        if plan.len() < self.servers_min {
-            return BootstrapStep::Wait(format!(
-                "the list has a name that may stand for more servers, and {} of {} answer so far. Start the \
-                 others, or set a lower number of voters",
-                plan.len(),
+        let count = self.plan(&others).len();
+        if count < self.servers_min {
+            return Err(format!(
+                "the list has a name that may stand for more servers, and {count} of {} answer so far. Start \
+                 the others, or set a lower number of voters",
                 self.servers_min
             ));
         }
+        Ok(others)
+    }
+
+    /// Decides for the case that no polled server has reported a cluster.
+    fn bootstrap(&self) -> BootstrapStep {
+        let others = match self.founders() {
+            Ok(others) => others,
+            Err(reason) => return BootstrapStep::Wait(reason),
+        };
+        let plan = self.plan(&others);
         if plan != self.own.plan {
-            return BootstrapStep::Prepare(plan);
+            return if self.is_permitted { BootstrapStep::Prepare(plan) } else { needs_permission(&plan) };
         }
         match (others.iter().find(|other| other.plan != plan), self.id_in(&plan)) {
             (Some(other), _) => BootstrapStep::Wait(difference(other, &plan)),
@@ -301,6 +325,20 @@ impl BootstrapInputs<'_> {
     }
 }
 
+/// Returns the step of a server that only lacks the permission to bootstrap with `plan`.
+fn needs_permission(plan: &[Server]) -> BootstrapStep {
+    let addresses: Vec<&str> = plan.iter().map(|server| server.address.as_str()).collect();
+    let empty = match plan {
+        [_] => "its data directory is empty",
+        _ => "the data directories of all servers are empty",
+    };
+    BootstrapStep::Wait(format!(
+        "{empty}. If there has been data before, check that the volumes are mounted. To create a new \
+         cluster, run 'dqlite init -s {}'",
+        addresses.join(",")
+    ))
+}
+
 /// Whether `listed` is a single host name that leads to this server but is not this server's own address.
 /// Such a name is ambiguous. It may be an alias of a server that is meant to run alone, or a name for several
 /// servers of which only the first exists so far.
@@ -324,15 +362,20 @@ fn id_of(text: &str) -> u64 {
     Sha1::from(text).digest().bytes()[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
+/// Returns the addresses and the number of voters of a plan, for a message.
+pub fn describe(plan: &[Server]) -> String {
+    let addresses: Vec<&str> = plan.iter().map(|server| server.address.as_str()).collect();
+    let voters = plan.iter().filter(|server| server.role == Role::Voter).count();
+    format!("{} with {voters} voters", addresses.join(","))
+}
+
 /// Returns a message for the operator that explains why the server `other` is not prepared with `plan`.
 fn difference(other: &WaitingServer, plan: &[Server]) -> String {
-    let describe = |plan: &[Server]| {
-        let addresses: Vec<&str> = plan.iter().map(|server| server.address.as_str()).collect();
-        let voters = plan.iter().filter(|server| server.role == Role::Voter).count();
-        format!("{} with {voters} voters", addresses.join(","))
-    };
     match other.plan.as_slice() {
-        [] => format!("{} does not reach all servers of its list yet; its log says which", other.address),
+        [] => format!(
+            "{} does not reach all servers of its list yet, or waits for 'dqlite init'; its log says which",
+            other.address
+        ),
         theirs => format!(
             "the lists differ: {} would found {}, and this server {}. Give all the same list and the same \
              number of voters",

@@ -20,8 +20,12 @@ fn runs(servers: &[(u64, &str)], leader: Option<&str>) -> SurveyReply {
     }
 }
 
-/// Returns the step of a server that has listed all addresses with an answer.
+/// Returns the step of a server that may bootstrap, and has listed all addresses with an answer.
 fn step(own: &WaitingServer, answers: &[(&str, SurveyReply)]) -> BootstrapStep {
+    step_if(true, own, answers)
+}
+
+fn step_if(is_permitted: bool, own: &WaitingServer, answers: &[(&str, SurveyReply)]) -> BootstrapStep {
     let listed: Vec<String> = answers.iter().map(|(address, _)| (*address).into()).collect();
     let answers = listed.iter().cloned().zip(answers.iter().map(|(_, answer)| answer.clone())).collect();
     BootstrapInputs {
@@ -31,6 +35,7 @@ fn step(own: &WaitingServer, answers: &[(&str, SurveyReply)]) -> BootstrapStep {
         servers_min: 1,
         earlier_id: None,
         has_log: false,
+        is_permitted,
         answers,
     }
     .decide()
@@ -96,6 +101,19 @@ fn a_server_that_does_not_say_that_it_waits_prevents_the_bootstrap() {
         assert_waits(with(runs(&[], None)), "c runs and waits to be added");
         assert_waits(with(runs(&[(7, "a"), (8, "b"), (9, "c")], None)), "has no leader");
     }
+}
+
+#[test]
+fn only_storing_a_plan_needs_a_permission() {
+    let plan = plan_of("a", &["b"]);
+    assert_waits(step_if(false, &waiting("a", &[]), &[]), "'dqlite init -s a'");
+    // The plan of another server may be left from an interrupted command, or come from an older release.
+    assert_waits(step_if(false, &waiting("a", &[]), &[("b", waits("b", &plan))]), "'dqlite init -s a,b'");
+    let prepared = |answers: &[_]| step_if(false, &waiting("a", &plan), answers);
+    assert!(matches!(prepared(&[("b", waits("b", &plan))]), BootstrapStep::Bootstrap(_)));
+    assert_waits(prepared(&[("b", waits("b", &plan)), ("c", waits("c", &[]))]), "dqlite init -s a,b,c");
+    let running = [("b", runs(&[(7, "a"), (8, "b")], Some("b")))];
+    assert_eq!(joined_id(step_if(false, &waiting("a", &[]), &running)), (7, true));
 }
 
 #[test]

@@ -8,8 +8,16 @@
 //! * If any of them has a cluster, the server joins that cluster. If the leader's configuration already
 //!   contains the server's address, the server takes over the id that belongs to that address. Otherwise it
 //!   is added as a new server.
-//! * If all of them reply that they are also waiting for a cluster, they bootstrap one together.
+//! * If all of them reply that they are also waiting for a cluster, and the bootstrap is permitted, they
+//!   bootstrap one together.
 //! * In any other case, for example if one of them is down, the server keeps waiting.
+//!
+//! # The permission
+//!
+//! Servers whose volumes are all missing look exactly like new ones. If they bootstrapped by themselves,
+//! their clients would find empty databases. So a bootstrap needs a permission, which `dqlite init` gives.
+//! The application can give it in advance, and a *trial* always has it: a server whose own address and all
+//! listed ones are loopback addresses.
 //!
 //! # Bootstrapping together
 //!
@@ -24,8 +32,8 @@
 //! For example, S1, S2 and S3 each have the list S1, S2, S3:
 //!
 //! 1. S1 and S2 start. S3 does not reply, so both wait.
-//! 2. S3 starts. Each server gets the reply "waiting" from the other two, and writes the plan, which has
-//!    three voters.
+//! 2. S3 starts, and the operator runs `dqlite init`. Each server gets the reply "waiting" from the other
+//!    two, and writes the plan, which has three voters.
 //! 3. S1 sees that S2 and S3 are prepared with the same plan, and starts its node. At their next poll, S2 and
 //!    S3 find S1 running with their plan, and start too.
 //! 4. Later S3 loses its disk and restarts. S1 and S2 reply that they have a cluster, so S3 joins under its
@@ -52,16 +60,20 @@
 //! # Modules
 //!
 //! [`mod@survey`] polls the other servers, [`responder`] replies to their polls, and [`decision`] contains
-//! the rules.
+//! the rules. [`init`] is the client that gives the permission.
 
 mod decision;
+pub mod init;
 mod responder;
 mod survey;
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -71,22 +83,23 @@ use crate::client::Server;
 use crate::client::server_list::files::FileError;
 use crate::client::server_list::yaml;
 use crate::config::{NODE_VOTERS, STOP_TIMEOUT_MS};
+use crate::net::addr::BindAddress;
 use crate::net::connect::Connect;
+use crate::net::http::{self, HttpResponse};
+use crate::net::listen::{BoundSocket, ListeningSocket};
 use crate::node::{self, Bootstrap, RawNode, generate_node_id};
 use decision::{BootstrapInputs, BootstrapStep, ClusterPlacement, is_alias, is_running};
-use responder::WaitingServer;
+use responder::{Proposal, WaitingServer, WaitingState};
 use survey::{SurveyReply, expand, survey};
 
 /// Name of the file that holds the plan, from the time the server is prepared until its node has started.
 const PLAN: &str = node::file_table::BOOTSTRAP_PLAN;
 
+/// The words before the reason for a wait, in the log and in the response to a health check.
+const WAITS: &str = "this server waits for its cluster";
+
 /// Maximum number of its own earlier plans that a waiting server remembers.
 const PLANS_MAX: usize = 16;
-
-/// How long a server waits for other servers if its list is a single host name that resolves only to itself.
-/// The wait is also limited to half of the start's timeout. If the application has set the number of voters,
-/// the server waits for that many servers instead.
-const ALIAS_WAIT: Duration = Duration::from_secs(5);
 
 /// Maximum number of voters, unless the application sets a number. Each additional voter slows commits down.
 const DEFAULT_VOTERS_MAX: u32 = 7;
@@ -133,10 +146,36 @@ pub struct BootstrapOrJoin<'a> {
     pub voters: Option<u32>,
     /// The id that an earlier, unfinished start has stored and with which it has tried to join, if any.
     pub earlier_id: Option<u64>,
+    /// Whether the application permits a bootstrap without `dqlite init`.
+    pub auto_bootstrap: bool,
+    /// Receives the reason after each poll, once the wait has lasted for `FIRST_REPORT`.
+    pub listener: Option<&'a watch::Sender<ClusterWait>>,
     /// How long to wait for the other servers.
     pub timeout: Duration,
     /// A flag that the caller sets to end the wait early.
     pub is_cancelled: &'a AtomicBool,
+}
+
+/// The reason why a server with an empty data directory has not started its node yet.
+#[derive(Debug, Clone, Default)]
+pub struct ClusterWait {
+    /// The text for the operator.
+    pub reason: String,
+    /// Whether the server has found its cluster, and so may only be waiting for the end of an election.
+    pub has_cluster: bool,
+}
+
+/// Whether a server with the address `own` and the list `listed` is a trial, which bootstraps by itself.
+///
+/// Names other than `localhost` do not count, whatever they resolve to. Debian, for example, resolves the
+/// name of every machine to a loopback address on that machine.
+pub fn is_trial(own: &str, listed: &[String]) -> bool {
+    let is_loopback = |address: &str| match address.parse() {
+        Ok(BindAddress::Tcp(address)) => address.ip().to_canonical().is_loopback(),
+        Ok(BindAddress::Abstract(_) | BindAddress::Autobind) => true,
+        Err(_) => address.rsplit_once(':').is_some_and(|(host, _)| host.eq_ignore_ascii_case("localhost")),
+    };
+    is_loopback(own) && listed.iter().all(|address| is_loopback(address))
 }
 
 /// Returns the default number of voters for a cluster that consists of `own` and `listed`: the number of
@@ -207,9 +246,7 @@ impl BootstrapOrJoin<'_> {
     /// many of them as the desired number of voters. Servers that appear later join the cluster.
     ///
     /// If the list is a single name that resolves only to this server, more servers may be about to appear.
-    /// But the name may also just be an alias of a server that is meant to run alone. Unless the application
-    /// has set the number of voters, the server waits for other servers for at most `ALIAS_WAIT`, and then
-    /// bootstraps alone.
+    /// So a server that is meant to run alone under such an alias needs the number of voters set to 1.
     pub fn find_place(&self, node: &mut RawNode) -> Result<ClusterPlacement, BootstrapError> {
         let has_log = node.last_entry()? != (0, 0);
         if has_log && self.earlier_id.is_none() {
@@ -217,17 +254,19 @@ impl BootstrapOrJoin<'_> {
         }
         let connect = node.connect().one_at_a_time();
         let address = node.address().to_owned();
-        let place = node.before_start_with_socket(|socket, tls| {
+        let place = node.before_start_with_socket(|socket, metrics, tls| {
             let nonce = generate_node_id(format!("{address} {}", std::process::id()).as_bytes());
-            let own = watch::Sender::new(WaitingServer { nonce, address, plan: read_plan(self.directory)? });
+            let own = WaitingServer { nonce, address, plan: read_plan(self.directory)? };
+            let state = Arc::new(Mutex::new(WaitingState::new(own)));
             block_on(|| async {
-                let listener = socket.listen().map_err(|e| {
-                    let obstacle = Some(node::StartObstacle::Bind(e.kind()));
-                    node::Error { obstacle, ..node::Error::failed(format!("cannot listen: {e}")) }
-                })?;
+                let listener = listen(socket)?;
+                if let Some(metrics) = metrics {
+                    let state = state.clone();
+                    tokio::spawn(http::serve(listen(metrics)?, Arc::new(move |path| health(&state, path))));
+                }
                 tokio::select! {
-                    never = responder::serve(listener, tls, own.subscribe()) => match never {},
-                    place = self.search(&connect, &own, has_log) => place,
+                    never = responder::serve(listener, tls, state.clone()) => match never {},
+                    place = self.search(&connect, &state, has_log) => place,
                 }
             })
         })??;
@@ -241,16 +280,22 @@ impl BootstrapOrJoin<'_> {
     async fn search(
         &self,
         connect: &Connect,
-        own: &watch::Sender<WaitingServer>,
+        state: &Mutex<WaitingState>,
         has_log: bool,
     ) -> Result<ClusterPlacement, BootstrapError> {
         let begin = Instant::now();
         let mut report_at = begin + FIRST_REPORT;
         let mut earlier_plans = Vec::new();
-        let mut alias_since = None;
+        let address = state.lock().own.address.clone();
+        let is_automatic = self.auto_bootstrap || is_trial(&address, self.listed);
         loop {
-            let address = own.borrow().address.clone();
-            let (listed, answers) = expand(connect, self.listed, &address).await;
+            // Take the permission before the poll, so that it never applies to older replies.
+            let is_permitted = std::mem::take(&mut state.lock().is_permitted) || is_automatic;
+            let (listed, mut answers) = expand(connect, self.listed, &address).await;
+            if !is_automatic && self.listed.iter().all(|listed| *listed == address) {
+                let callers = Vec::from(state.lock().callers.clone());
+                answers.extend(former_cluster(connect, &callers, &address).await);
+            }
             // The other servers may have bootstrapped with a plan that this server has replaced since,
             // because a host name began to resolve to an additional server. This server was once prepared for
             // that plan, so it returns to the plan and starts as one of the initial servers.
@@ -258,24 +303,21 @@ impl BootstrapOrJoin<'_> {
                 earlier_plans.iter().find(|plan: &&Vec<Server>| is_running(plan, &address, &answers))
             {
                 yaml::write_servers(&self.directory.join(PLAN), plan)?;
-                own.send_modify(|own| own.plan.clone_from(plan));
+                state.lock().own.plan.clone_from(plan);
             }
-            let waiting = own.borrow().clone();
-            if !is_alias(&listed, &waiting, &answers) {
-                alias_since = None;
-            } else if alias_since.is_none() {
-                alias_since = Some(Instant::now());
-            }
-            let may_grow = |since: Instant| {
-                self.voters.is_some() || since.elapsed() < ALIAS_WAIT && begin.elapsed() < self.timeout / 2
-            };
-            let is_open = listed != self.listed || alias_since.is_some_and(may_grow);
+            let own = state.lock().own.clone();
+            let is_open = listed != self.listed || is_alias(&listed, &own, &answers);
             let voters = self.voters.or(is_open.then_some(NODE_VOTERS));
-            let servers_min = if is_open { voters.unwrap_or(1) as usize } else { 1 };
-            let listed = &listed;
-            let earlier_id = self.earlier_id;
-            let knowledge =
-                BootstrapInputs { own: &waiting, listed, voters, servers_min, earlier_id, has_log, answers };
+            let knowledge = BootstrapInputs {
+                own: &own,
+                listed: &listed,
+                voters,
+                servers_min: if is_open { voters.unwrap_or(1) as usize } else { 1 },
+                earlier_id: self.earlier_id,
+                has_log,
+                is_permitted,
+                answers,
+            };
             let reason = match knowledge.decide() {
                 BootstrapStep::Bootstrap(place) => return Ok(place),
                 BootstrapStep::Join(place) => {
@@ -286,7 +328,7 @@ impl BootstrapOrJoin<'_> {
                     yaml::write_servers(&self.directory.join(PLAN), &plan)?;
                     earlier_plans.insert(0, plan.clone());
                     earlier_plans.truncate(PLANS_MAX);
-                    own.send_modify(|own| own.plan = plan);
+                    state.lock().own.plan = plan;
                     continue;
                 }
                 BootstrapStep::Wait(reason) => reason,
@@ -294,13 +336,53 @@ impl BootstrapOrJoin<'_> {
             if begin.elapsed() >= self.timeout || self.is_cancelled.load(Ordering::Relaxed) {
                 return Err(BootstrapError::Timeout(reason));
             }
-            if Instant::now() >= report_at {
-                tracing::warn!("this server waits for its cluster: {reason}");
+            let plan = knowledge.proposal().unwrap_or_default();
+            // Tell the operator at once that only the permission is missing now.
+            let has_new_plan = !plan.is_empty() && plan != state.lock().proposal.plan;
+            state.lock().proposal = Proposal { reason: reason.clone(), plan };
+            if begin.elapsed() < FIRST_REPORT {
+                sleep(SHORT_PAUSE).await;
+                continue;
+            }
+            if Instant::now() >= report_at || has_new_plan && !is_automatic {
+                tracing::warn!("{WAITS}: {reason}");
                 report_at = Instant::now() + REPORT_PERIOD;
             }
-            let has_just_begun = begin.elapsed() < FIRST_REPORT;
-            sleep(if has_just_begun { SHORT_PAUSE } else { LONG_PAUSE }).await;
+            if let Some(listener) = self.listener {
+                listener.send_replace(ClusterWait { reason, has_cluster: knowledge.has_cluster() });
+            }
+            sleep(LONG_PAUSE).await;
         }
+    }
+}
+
+/// Polls the nodes that have connected to the server at `own`, and returns the replies of those whose cluster
+/// has that address.
+///
+/// This is how a server without a list finds its cluster after the loss of its disk. For example, S1 was
+/// started alone, and S2 and S3 have joined it. When S1 returns with an empty directory, it knows no address,
+/// but the leader S2 keeps connecting to it.
+async fn former_cluster(connect: &Connect, callers: &[String], own: &str) -> BTreeMap<String, SurveyReply> {
+    let mut answers = survey(connect, callers).await;
+    answers.retain(|_, answer| match answer {
+        SurveyReply::Runs { servers, .. } => servers.iter().any(|server| server.address == own),
+        SurveyReply::Waits(_) | SurveyReply::None(_) => false,
+    });
+    answers
+}
+
+fn listen(socket: &BoundSocket) -> Result<ListeningSocket, node::Error> {
+    socket.listen().map_err(|error| {
+        let obstacle = Some(node::StartObstacle::Bind(error.kind()));
+        node::Error { obstacle, ..node::Error::failed(format!("cannot listen: {error}")) }
+    })
+}
+
+/// Answers an HTTP request. A waiting server is alive, because a restart would not help, but it is not ready.
+fn health(state: &Mutex<WaitingState>, path: &str) -> HttpResponse {
+    match path {
+        "/healthz" => HttpResponse::line(200, "ok"),
+        _ => HttpResponse::line(503, &format!("{WAITS}: {}", state.lock().proposal.reason)),
     }
 }
 
@@ -327,6 +409,15 @@ pub(super) fn block_on<T: Send, F: Future<Output = Result<T, BootstrapError>>>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_loopback_addresses_make_a_trial() {
+        let local = ["127.0.0.1:1", "127.8.0.2:1", "[::1]:1", "[::ffff:127.0.0.1]:1", "LocalHost:1", "@a"];
+        assert!(is_trial("127.0.0.1:2", &local.map(String::from)));
+        for other in ["10.0.0.1:1", "[fd00::1]:1", "db1:1", "localhost.example.com:1", "0.0.0.0:1"] {
+            assert!(!is_trial(other, &[]) && !is_trial("127.0.0.1:1", &[other.into()]), "{other}");
+        }
+    }
 
     #[test]
     fn each_minority_of_the_listed_servers_is_a_minority_of_the_voters() {

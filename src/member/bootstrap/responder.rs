@@ -6,7 +6,7 @@
 //! no running node that could answer, so this module provides a minimal server for dqlite's client protocol.
 //!
 //! The minimal server refuses every request with [`WAITS_FOR_CLUSTER`], by which another server recognizes a
-//! waiting server. The one exception lets other servers fetch the plan. It is a CLUSTER request, which
+//! waiting server. One exception lets other servers fetch the plan. It is a CLUSTER request, which
 //! normally asks for the list of servers, with the value [`BOOTSTRAP_STATE_FORMAT`] in its `format` field.
 //! The response is encoded as an ordinary list of servers, but its entries mean something else:
 //!
@@ -20,13 +20,18 @@
 //!
 //! Canonical's original C implementation does not know `BOOTSTRAP_STATE_FORMAT`. It never receives that
 //! request, because a server sends it only after it has been refused with [`WAITS_FOR_CLUSTER`].
+//!
+//! Two further formats serve `dqlite init`, and need the right `admin`. [`PROPOSAL_FORMAT`] only reads, and
+//! [`PERMIT_FORMAT`] also permits the bootstrap. The response to both is a [`Proposal`]. Its first entry has
+//! the reason in place of an address, and the other entries are the plan.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::sync::watch;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -36,13 +41,22 @@ use crate::net::handshakes::Handshakes;
 use crate::net::listen::ListeningSocket;
 use crate::net::stream::Stream;
 use crate::net::tls::Tls;
-use crate::wire::failure::WAITS_FOR_CLUSTER;
+use crate::wire::failure::{NOT_PERMITTED, WAITS_FOR_CLUSTER};
 use crate::wire::handshake::Protocol;
+use crate::wire::permission::RequiredRight;
 use crate::wire::request::Request;
 use crate::wire::response::{self, ClusterFormat, ServerEntry};
+use crate::wire::rights::Right;
 
 /// The format value of a CLUSTER request that asks for the state of a waiting server: "founding" in ASCII.
 pub const BOOTSTRAP_STATE_FORMAT: u64 = u64::from_be_bytes(*b"founding");
+/// The format value of a CLUSTER request that asks for the [`Proposal`] of a waiting server.
+pub const PROPOSAL_FORMAT: u64 = u64::from_be_bytes(*b"proposal");
+/// The format value of a CLUSTER request that permits a waiting server to store its plan.
+pub const PERMIT_FORMAT: u64 = u64::from_be_bytes(*b"initiate");
+
+/// Maximum number of addresses in [`WaitingState::callers`].
+const CALLERS_MAX: usize = 8;
 
 /// Limits for incoming connections: how many are served at once, how long each may last, and the size of a
 /// request in bytes.
@@ -62,11 +76,47 @@ pub struct WaitingServer {
     pub plan: Vec<Server>,
 }
 
-/// Accepts and serves connections until the future is dropped. `own` supplies this server's current state.
+/// What a waiting server has concluded from its last poll.
+#[derive(Debug, Clone)]
+pub struct Proposal {
+    /// Why the server waits.
+    pub reason: String,
+    /// The plan with which the server would bootstrap. Empty unless all listed servers wait too.
+    pub plan: Vec<Server>,
+}
+
+/// The state that the polling loop of a waiting server shares with the connections that it accepts.
+pub struct WaitingState {
+    /// The reply to other waiting servers.
+    pub own: WaitingServer,
+    /// The reply to `dqlite init` and to health checks.
+    pub proposal: Proposal,
+    /// Whether `dqlite init` has permitted the bootstrap. The next poll uses the permission up, so that a
+    /// command that has failed or was interrupted cannot create a cluster at some later time.
+    pub is_permitted: bool,
+    /// Addresses of the running nodes that have most recently connected to send Raft messages.
+    pub callers: VecDeque<String>,
+}
+
+impl WaitingState {
+    /// Returns the state of a server before its first poll.
+    pub fn new(own: WaitingServer) -> WaitingState {
+        let proposal = Proposal { reason: "it has not asked the other servers yet".into(), plan: Vec::new() };
+        WaitingState { own, proposal, is_permitted: false, callers: VecDeque::new() }
+    }
+
+    fn note_caller(&mut self, address: String) {
+        self.callers.retain(|known| *known != address);
+        self.callers.push_front(address);
+        self.callers.truncate(CALLERS_MAX);
+    }
+}
+
+/// Accepts and serves connections until the future is dropped.
 pub async fn serve(
     listener: ListeningSocket,
     tls: Option<Arc<Tls>>,
-    own: watch::Receiver<WaitingServer>,
+    state: Arc<Mutex<WaitingState>>,
 ) -> Infallible {
     let mut connections = JoinSet::new();
     let mut handshakes = Handshakes::default();
@@ -77,12 +127,15 @@ pub async fn serve(
             }
         }
         let stream = listener.accept().await;
-        let own = own.clone();
+        let state = state.clone();
         match &tls {
-            None => connections.spawn(timeout(CONNECTION_TIMEOUT, converse(stream, own))),
+            None => connections.spawn(timeout(CONNECTION_TIMEOUT, converse(stream, true, state))),
             Some(tls) => {
                 let handshake = handshakes.add(stream, tls.clone());
-                let encrypted = async { converse(handshake.complete().await?.0, own).await };
+                let encrypted = async {
+                    let (stream, grant) = handshake.complete().await?;
+                    converse(stream, grant.rights.everywhere() >= Some(Right::Admin), state).await
+                };
                 connections.spawn(timeout(CONNECTION_TIMEOUT, encrypted))
             }
         };
@@ -90,7 +143,7 @@ pub async fn serve(
 }
 
 /// Serves the requests of one connection. Returns `None` when the connection ends or must be closed.
-async fn converse(stream: Stream, own: watch::Receiver<WaitingServer>) -> Option<Infallible> {
+async fn converse(stream: Stream, is_admin: bool, state: Arc<Mutex<WaitingState>>) -> Option<Infallible> {
     let mut received = ReadBuffer::new();
     let version = loop {
         match received.next_version() {
@@ -111,8 +164,25 @@ async fn converse(stream: Stream, own: watch::Receiver<WaitingServer>) -> Option
         match Request::decode(header, body).ok()? {
             // CONNECT comes from a running Raft node, which will send Raft messages and expects no response.
             // Close the connection.
-            Request::Connect(_) | Request::ConnectWithId(..) => return None,
-            Request::Cluster { format: BOOTSTRAP_STATE_FORMAT } => encode(&own.borrow(), &mut out),
+            Request::Connect(caller) | Request::ConnectWithId(caller, _) => {
+                if is_admin {
+                    state.lock().note_caller(String::from_utf8_lossy(&caller.address).into());
+                }
+                return None;
+            }
+            Request::Cluster { format: BOOTSTRAP_STATE_FORMAT } => {
+                let own = &state.lock().own;
+                encode(own.nonce, &own.address, &own.plan, &mut out);
+            }
+            Request::Cluster { format: PROPOSAL_FORMAT | PERMIT_FORMAT } if !is_admin => {
+                let refusal = RequiredRight::Everywhere(Right::Admin).refusal();
+                response::failure(&mut out, NOT_PERMITTED.code, refusal.as_bytes());
+            }
+            Request::Cluster { format: format @ (PROPOSAL_FORMAT | PERMIT_FORMAT) } => {
+                let mut state = state.lock();
+                state.is_permitted |= format == PERMIT_FORMAT;
+                encode(0, &state.proposal.reason, &state.proposal.plan, &mut out);
+            }
             _ => response::failure(&mut out, WAITS_FOR_CLUSTER.code, WAITS_FOR_CLUSTER.text.as_bytes()),
         }
         stream.write_all(&out).await.ok()?;
@@ -129,9 +199,10 @@ async fn fill(stream: &Stream, received: &mut ReadBuffer) -> Option<()> {
     }
 }
 
-fn encode(own: &WaitingServer, out: &mut BytesMut) {
-    let first = Server { id: own.nonce, address: own.address.clone(), role: Role::Spare };
+/// Encodes a list of servers that has `number` and `text` in its first entry, followed by `plan`.
+fn encode(number: u64, text: &str, plan: &[Server], out: &mut BytesMut) {
+    let first = Server { id: number, address: text.into(), role: Role::Spare };
     let entry = |s: &Server| ServerEntry { id: s.id, address: s.address.clone(), role: s.role as u64 };
-    let entries: Vec<_> = [&first].into_iter().chain(&own.plan).map(entry).collect();
+    let entries: Vec<_> = [&first].into_iter().chain(plan).map(entry).collect();
     response::servers(out, ClusterFormat::V1, entries);
 }

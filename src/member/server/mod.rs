@@ -62,7 +62,6 @@ pub struct ManagedServer {
 struct ManagedServerSettings {
     address: Option<String>,
     bind_address: Option<String>,
-    auto_bootstrap: bool,
     auto_join: Vec<String>,
     join_timeout: Duration,
     member: Setup,
@@ -145,7 +144,6 @@ impl ManagedServer {
         let settings = ManagedServerSettings {
             address: None,
             bind_address: None,
-            auto_bootstrap: false,
             auto_join: Vec::new(),
             join_timeout: Duration::from_millis(SERVER_JOIN_TIMEOUT_MS),
             member,
@@ -176,9 +174,10 @@ impl ManagedServer {
         self.settings.lock().bind_address = Some(address.to_owned());
     }
 
-    /// Sets whether the first start bootstraps a new cluster with this server as its only voter.
+    /// Sets whether the first start bootstraps a new cluster without `dqlite init`: with the servers of
+    /// [`ManagedServer::set_cluster`], or else with this server as its only voter.
     pub fn set_auto_bootstrap(&self, on: bool) {
-        self.settings.lock().auto_bootstrap = on;
+        self.settings.lock().member.auto_bootstrap = on;
     }
 
     /// Adds addresses of servers through which the first start joins an existing cluster.
@@ -187,7 +186,7 @@ impl ManagedServer {
     }
 
     /// Sets the list of all servers, with which the first start bootstraps or joins the cluster (see
-    /// [`bootstrap`]). An empty list turns the setting off.
+    /// [`bootstrap`]). A list implies role management. An empty list turns the setting off.
     pub fn set_cluster(&self, addresses: Vec<String>) {
         self.settings.lock().member.cluster = addresses;
     }
@@ -248,8 +247,14 @@ impl ManagedServer {
         if running.is_some() {
             return Err(ManagedServerError::Running);
         }
-        let settings = self.settings.lock().clone();
+        let mut settings = self.settings.lock().clone();
         settings.check()?;
+        if !settings.member.cluster.is_empty() {
+            // C dqlite has no such list, so the host expects none of its defaults for roles. Without role
+            // management, servers that join later would hold no copy of the data.
+            settings.member.live.manages_roles = Defaults::OWN.manages_roles;
+            settings.member.live.standbys = Defaults::OWN.standbys;
+        }
         let identity = self.identity(&settings)?;
         let must_find_place = identity.is_new && !settings.member.cluster.is_empty();
         self.id.store(if must_find_place { 0 } else { identity.own.id }, Ordering::Relaxed);
@@ -424,13 +429,11 @@ impl ManagedServerSettings {
     /// Validates the settings. Fails if more than one way to obtain a cluster is configured, if client rights
     /// are set without TLS, or if a listed address is malformed and so could never answer.
     fn check(&self) -> Result<(), ManagedServerError> {
-        if self.auto_bootstrap && !self.auto_join.is_empty() {
+        if self.member.auto_bootstrap && !self.auto_join.is_empty() {
             return Err(ManagedServerError::Settings("auto-bootstrap and auto-join exclude each other"));
         }
-        if !self.member.cluster.is_empty() && (self.auto_bootstrap || !self.auto_join.is_empty()) {
-            return Err(ManagedServerError::Settings(
-                "dqlite_server_set_cluster excludes auto-bootstrap and auto-join",
-            ));
+        if !self.member.cluster.is_empty() && !self.auto_join.is_empty() {
+            return Err(ManagedServerError::Settings("dqlite_server_set_cluster excludes auto-join"));
         }
         if self.member.tls.is_none() && !self.member.access.is_empty() {
             return Err(ManagedServerError::Settings(
@@ -475,13 +478,14 @@ fn new_server(settings: &ManagedServerSettings) -> Result<ServerInfo, ManagedSer
     let address = settings.address.as_ref().filter(|address| is_line(address));
     let address = address
         .ok_or(ManagedServerError::Settings("no address set: call dqlite_server_set_address first"))?;
-    if !settings.auto_bootstrap && settings.auto_join.is_empty() && settings.member.cluster.is_empty() {
+    let auto_bootstrap = settings.member.auto_bootstrap;
+    if !auto_bootstrap && settings.auto_join.is_empty() && settings.member.cluster.is_empty() {
         return Err(ManagedServerError::Settings(
             "the first start needs a cluster: call dqlite_server_set_cluster with all its servers, or \
              dqlite_server_set_auto_bootstrap to found one, or dqlite_server_set_auto_join to join one",
         ));
     }
     let [_, bootstrap_id] = BOOTSTRAP_IDS;
-    let id = if settings.auto_bootstrap { bootstrap_id } else { generate_node_id(address.as_bytes()) };
+    let id = if auto_bootstrap { bootstrap_id } else { generate_node_id(address.as_bytes()) };
     Ok(ServerInfo { address: address.clone(), id })
 }

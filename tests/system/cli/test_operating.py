@@ -1,7 +1,9 @@
 """The commands of `dqlite` for running clusters."""
 
+import os
 import re
 import shutil
+import subprocess
 import sys
 import urllib.request
 from contextlib import suppress
@@ -111,3 +113,18 @@ def test_recover_a_cluster_of_go_dqlite(demo, dqlite, run, free_address):
 @pytest.mark.long
 def test_promtool_accepts_the_metrics(script):
     script("tests/system/cli/promtool.sh")
+
+
+def test_the_shell_asks_in_a_terminal_before_it_forces_a_configuration(serve, stage, dqlite, work):
+    [node] = serve(1).members
+    node.stop()
+    (work / "list.yaml").write_text("- Address: 127.0.0.1:7\n  ID: 7\n  Role: 0\n")
+    command = [stage.program, "-s", node.address, "app", f".reconfigure {node.directory} {work}/list.yaml"]
+    keyboard, terminal = os.openpty()
+    for answer, code in ("no", 1), ("yes", 0):
+        os.write(keyboard, f"{answer}\n".encode())
+        done = subprocess.run(command, stdin=terminal, capture_output=True, text=True, check=False)
+        assert done.returncode == code and "Type yes" in done.stdout, done
+        assert ("127.0.0.1:7" in dqlite("check", node.directory, "--json").split('"')) == (answer == "yes")
+    os.close(keyboard)
+    os.close(terminal)

@@ -116,7 +116,7 @@ def test_the_messages_of_a_starting_cluster_do_not_alarm(launch, dqlite, free_ad
     nodes = [launch("--cluster", servers, address=address) for address in addresses[:2]]
     wait_for(
         "waiting nodes",
-        lambda: "forms once all its nodes run" in dqlite("status", "-s", servers, NOW, code=1),
+        lambda: "start all its nodes and run" in dqlite("status", "-s", servers, NOW, code=1),
     )
     nodes.append(launch("--cluster", servers, address=addresses[2]))
     dqlite("status", "-s", servers, "--wait=120")

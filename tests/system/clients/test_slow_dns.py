@@ -121,6 +121,7 @@ def test_a_cluster_forms_and_follows_a_new_address(names, library, launch, dqlit
     names.hosts, names.delay_s = {"db1": 11, "db2": 12, "db3": 13}, 3.2
     servers = ",".join(f"{name}.test:9001" for name in names.hosts)
     nodes = [launch("--cluster", servers, address=address) for address in servers.split(",")]
+    dqlite("init", "-s", servers)
     wait_for("a cluster", lambda: all(node.was_ready() for node in nodes))
     dqlite("-s", servers, "--timeout", "60", "app", "CREATE TABLE t (n PRIMARY KEY)")
     assert PageClient(servers, PATIENCE_MS).run(WRITE) == "ok"

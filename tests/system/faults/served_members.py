@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster import LIBRARIES, VOTER, Client, Cluster, Member, wait_for
+from cluster import LIBRARIES, OURS, VOTER, Client, Cluster, Member, wait_for
 from harness.served import ServedCluster, Server
 
 
@@ -58,6 +58,7 @@ class ServedMembers(ServedCluster):
         for member, library in zip(self.members, libraries, strict=True):
             member.servers = self.servers
             member.start(library)
+        self.init(Path(LIBRARIES[OURS]).parent / "bin/dqlite")
         wait_for("the servers to found a cluster", self.is_whole)
         return self
 

@@ -28,7 +28,7 @@ def is_whole(cluster: ServedCluster, rows: int) -> None:
     cluster.converge()
 
 
-def test_one_name_stands_for_all_servers(set_hosts, launch, work):
+def test_one_name_stands_for_all_servers(set_hosts, launch, dqlite, work):
     """The name gets its addresses one by one, and later other ones."""
     with ServedCluster(work, str) as cluster:
         for host in 11, 12, 13:
@@ -39,9 +39,10 @@ def test_one_name_stands_for_all_servers(set_hosts, launch, work):
         wait_for("the unknown name", lambda: "all.test:9001 does not answer" in whole_lines(first.log))
         for count in 1, 2:
             set_hosts([(11 + number, "all.test") for number in range(count)])
-            time.sleep(1)
+            dqlite("init", "-s", "all.test:9001", "--timeout=2", code=1)
             assert cluster.find_leader() is None, f"{count} servers have bootstrapped a cluster"
         set_hosts([(host, "all.test") for host in (11, 12, 13)])
+        dqlite("init", "-s", "all.test:9001")
         is_whole(cluster, 1)
         set_hosts([(host, "all.test") for host in (11, 12, 13, 14)])
         cluster.members.append(launch("--cluster", "all.test:9001", address="127.0.0.14:9001"))
@@ -55,7 +56,7 @@ def test_one_name_stands_for_all_servers(set_hosts, launch, work):
         is_whole(cluster, 3)
 
 
-def test_each_server_has_a_name(set_hosts, launch, work):
+def test_each_server_has_a_name(set_hosts, launch, dqlite, work):
     """Two followers swap their machines, and their names follow later."""
     set_hosts([(31 + number, name) for number in range(3) for name in (f"db{number}.test", "all.test")])
     with ServedCluster(work, str) as cluster:
@@ -64,6 +65,7 @@ def test_each_server_has_a_name(set_hosts, launch, work):
             cluster.members.append(
                 launch("--cluster", "all.test:9001", "--listen", listen, address=f"db{number}.test:9001")
             )
+        dqlite("init", "-s", "all.test:9001")
         is_whole(cluster, 1)
         one, other = (member for member in cluster.members if member is not cluster.leader())
         # The name of the first leads to the machine of the second, whose own name leads nowhere.
@@ -78,15 +80,24 @@ def test_each_server_has_a_name(set_hosts, launch, work):
         is_whole(cluster, 2)
 
 
-def test_lists_may_have_other_names_of_the_machines(set_hosts, launch, work):
+def test_lists_may_have_other_names_of_the_machines(set_hosts, launch, dqlite, work):
     """Lists name each server by an alias, which also has an address on which nobody listens."""
     set_hosts([(41, "alone.test")] + [(first + n, f"host{n}.test") for first in (51, 61) for n in range(2)])
     with ServedCluster(work, str) as cluster:
-        cluster.members.append(launch("--cluster", "alone.test:9001", address="127.0.0.41:9001"))
+        # The name may be about to get more addresses, unless the server is told that it stays alone.
+        node = launch("--cluster", "alone.test:9001", address="127.0.0.41:9001")
+        cluster.members.append(node)
+        wait_for("the wait for more servers", lambda: "1 of 3 answer so far" in whole_lines(node.log))
+        dqlite("init", "-s", "alone.test:9001", "--timeout=2", code=1)
+        node.kill()
+        node.options = (*node.options, "--voters=1")
+        node.launch()
+        dqlite("init", "-s", "alone.test:9001")
         is_whole(cluster, 1)
     with ServedCluster(work, str) as cluster:
         for host in 51, 52:
             cluster.members.append(
                 launch("--cluster", "host0.test:9001,host1.test:9001", address=f"127.0.0.{host}:9001")
             )
+        dqlite("init", "-s", "host0.test:9001,host1.test:9001")
         is_whole(cluster, 1)

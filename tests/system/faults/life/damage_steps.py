@@ -164,7 +164,7 @@ def replace_sole_node(world, damage):
     shutil.rmtree(machine.directory)
     machine.directory.mkdir()
     machine.sync()
-    machine.start()
+    machine.found()
     world.verify()
 
 

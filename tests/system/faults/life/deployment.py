@@ -75,6 +75,7 @@ class DeployedWorld(World):
     def found(self):
         for machine in self.machines:
             machine.launch()
+        must("init", "-s", self.servers(), *self.certificate("cluster"), "--timeout", PATIENCE_S)
         for machine in self.machines:
             assert machine.has_started(), f"a node of the new cluster does not start: {machine.said()}"
         ids = self.ids()

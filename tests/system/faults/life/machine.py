@@ -148,6 +148,14 @@ class Machine:
         assert self.has_started(), f"{what} with {library}: {self.said()}"
         self.has_run = True
 
+    def found(self):
+        """Starts a node with an empty directory, and makes it the only node of a new cluster."""
+        self.launch()
+        if self.profile.is_served:
+            must("init", "-s", self.address, "--timeout", PATIENCE_S)
+        assert self.has_started(), f"the node of a new cluster does not start: {self.said()}"
+        self.has_run = True
+
     def said(self):
         """Returns the whole lines that the node has printed since its start."""
         return whole_lines(self.log, self.log_start)

@@ -65,7 +65,7 @@ class World:
         with open(foreign, "wb") as file:
             if room_mb := self.profile.first_room_mb:
                 os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(first.mount).free - (room_mb << 20))
-        first.start()
+        first.found()
         first.id = self.on_leader(lambda client: client.leader()[0])
         # C commits with that little room.
         self.write("one", [(1, 10)] * 5)

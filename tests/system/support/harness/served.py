@@ -124,10 +124,19 @@ class ServedCluster(Cluster):
         server.enter = enter
         server.tls = self.tls
         self.members.append(server)
-        server.start()
+        server.launch()
+        if not joining and not server.address.startswith("127."):
+            self.init(program)
         wait_for(f"{server.address} to be ready", lambda: server.answers() and server.was_ready())
         server.id = wait_for(f"{server.address} to join", lambda: self.roles().get(server.address))[0]
         return server
+
+    def init(self, program: Path) -> None:
+        """Creates the cluster, which forms by itself only on loopback addresses."""
+        command = [program, "init", "-s", self.servers, *self.tls_options, f"--timeout={PATIENCE_S}"]
+        subprocess.run(
+            list(map(str, command)), env=without_our_preloading(), stdout=subprocess.DEVNULL, check=True
+        )
 
     def roles(self) -> dict[str, tuple[int, int]]:
         """Id and role by address. Empty if there is no leader."""
