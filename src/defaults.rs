@@ -16,6 +16,9 @@ pub struct Defaults {
     pub manages_roles: bool,
     /// Number of stand-bys that role management maintains.
     pub standbys: u32,
+    /// Whether a sole voter or a roll call continues without entries that are known to be committed.
+    /// Otherwise they wait for an operator, and `dqlite repair` or `dqlite recover`.
+    pub gives_up_commits: bool,
     /// Time for which a write waits for another client's transaction to finish.
     pub busy_timeout_ms: u32,
 }
@@ -28,6 +31,7 @@ impl Defaults {
         manages_roles: true,
         // As in go-dqlite, so that Rust and Go programs in one cluster aim for the same roles.
         standbys: 3,
+        gives_up_commits: false,
         // As in rusqlite. Without it, applications would have to retry every write that meets another.
         busy_timeout_ms: 5000,
     };
@@ -38,6 +42,7 @@ impl Defaults {
         staging: false,
         manages_roles: false,
         standbys: 0,
+        gives_up_commits: true,
         busy_timeout_ms: 0,
     };
 }

@@ -9,6 +9,7 @@
 //!     memory=0                                             bytes of the log that may be in memory
 //!     quick=300                                            shortest timeout of quick failover
 //!     log-bytes=8..64                                      least and most log between two snapshots
+//!     losses=accepted                                      gives up commits, as under the C API
 //! start term=2 vote=1 first=5                          what its disk holds; indented lines follow:
 //!     committed=6/t2 began=3/t2 lost=7/t2                  positions that an earlier process has noted
 //!   snapshot 4 t1 change@1 1@one/voter                   last index, term, configuration's index, servers
@@ -25,6 +26,7 @@
 //! from 2 request-vote t5 7/t4 disrupt                  messages; also request-pre-vote; c: from a C server
 //!     asks=7 roll-call / asks=7 present 1@one/voter        the question of a roll call; a reply
 //!     amnesia=9 change=5 leader=3                          in a reply: nonce, index of the configuration
+//!     precaution / lost=7 lost-term=2                      in a reply: no sign of a loss; a lost commit
 //!     asks=0 invitation / asks=9 verdict lossy             the other messages of a roll call
 //! from 2 vote t5 granted                               also pre-vote, denied
 //! from 2 append t5 7/t4 commit=6 stamp=3               indented lines follow: one entry each, without index
@@ -190,6 +192,7 @@ fn parse_options(words: &[&str]) -> Result<RaftOptions, String> {
         snapshot_trailing: 8192,
         trailing_strategy: TrailingStrategy::Static,
         log_memory_bytes: usize::MAX,
+        gives_up_commits: false,
     };
     for word in words {
         match word.split_once('=') {
@@ -204,6 +207,7 @@ fn parse_options(words: &[&str]) -> Result<RaftOptions, String> {
                 options.snapshot_log_bytes = number(Some(&least))?..=number(Some(&most))?;
             }
             Some(("memory", value)) => options.log_memory_bytes = number(Some(&value))? as usize,
+            Some(("losses", "accepted")) => options.gives_up_commits = true,
             Some(("strategy", "dynamic")) => options.trailing_strategy = TrailingStrategy::Dynamic,
             _ => return Err(format!("unknown option {word:?}")),
         }
@@ -332,6 +336,8 @@ fn parse_message(from: ServerId, words: &[&str], details: &[&str]) -> Result<Mes
                 roll_call: if has("present") {
                     Some(RollCall::Reply(Box::new(RollCallReply {
                         amnesia: value("amnesia")?.map(|nonce| Nonce(nonce as u16)),
+                        is_precaution: has("precaution"),
+                        lost_commit: value("lost")?.map(Index).zip(value("lost-term")?.map(Term)),
                         is_electable: configuration.is_voter(from),
                         leader: value("leader")?.map(ServerId),
                         configuration: LoggedConfiguration {

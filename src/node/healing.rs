@@ -133,9 +133,8 @@ impl Healing<'_> {
     ///    The voters then end their amnesia with a *roll call*: a poll of all servers that finds the most
     ///    complete log (`src/raft/roll_call.rs`).
     /// 2. If all voters have lost the ends of their logs, a roll call lets them elect the server with the
-    ///    most complete log, with a warning. A roll call requires at least two voters with amnesia. So if
-    ///    only one voter has lost data, no roll call succeeds, and that voter never votes with its outdated
-    ///    log.
+    ///    most complete log, unless that log lacks a recorded commit. If only one voter has lost data, no
+    ///    roll call succeeds, and that voter never votes with its outdated log.
     /// 3. The last good copy of the data is never deleted to free disk space
     ///    (`src/store/snapshot_writer.rs`). Healing deletes damaged files instead of moving them only if a
     ///    leader exists and the files would leave too little space for catching up. A read error does not

@@ -15,7 +15,7 @@
 //! files are moved aside, and the load is tried a second time.
 //!
 //! A load may also succeed by dropping a damaged end of the log. The server may have acknowledged the dropped
-//! entries, so the caller then gets a warning for the operator.
+//! entries, so the caller then gets a warning for the operator. A sole voter does so only under the C API.
 
 use super::healing::Healing;
 use super::membership::address_changes::clone_marker;

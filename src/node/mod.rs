@@ -720,7 +720,7 @@ impl RawNode {
         }
         let mut directory = self.directory.lock()?;
         let store::ForcedEntry { index, term } =
-            directory.recover(configuration, lifecycle.settings.auto_recovery)?;
+            directory.recover(configuration, lifecycle.settings.load_recovery())?;
         tracing::warn!(%index, %term, "a forced recovery has replaced the cluster's member list in the log");
         Ok(())
     }

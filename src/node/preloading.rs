@@ -69,7 +69,8 @@ impl Preloading<'_> {
             Some(cached) => {
                 let shortcut = LoadShortcut::Outline(&cached.outline);
                 let skip_snapshot = |_: &mut dyn Read| Ok(no_databases());
-                let loaded = directory.load_quickly(self.settings.auto_recovery, skip_snapshot, shortcut)?;
+                let loaded =
+                    directory.load_quickly(self.settings.load_recovery(), skip_snapshot, shortcut)?;
                 (loaded, Some((cached.index, cached.term)))
             }
             None => self.load_and_apply(directory)?,
@@ -157,7 +158,7 @@ impl Preloading<'_> {
             true
         };
         let shortcut = LoadShortcut::Replay(&mut apply);
-        let mut loaded = directory.load_quickly(self.settings.auto_recovery, read_snapshot, shortcut)?;
+        let mut loaded = directory.load_quickly(self.settings.load_recovery(), read_snapshot, shortcut)?;
         if let (Some(loaded), Some(content)) = (&mut loaded.snapshot, snapshot.take()) {
             loaded.content = content;
         }

@@ -642,6 +642,7 @@ fn core_options(node: &RawNode, settings: &NodeSettings) -> RaftOptions {
         snapshot_trailing: settings.snapshot_trailing,
         trailing_strategy: settings.trailing_strategy,
         log_memory_bytes: config::LOG_MEMORY_BYTES,
+        gives_up_commits: settings.defaults.gives_up_commits,
     }
 }
 

@@ -118,6 +118,14 @@ impl Default for NodeSettings {
 }
 
 impl NodeSettings {
+    /// Returns what a load of the data directory does about a damaged end of the log.
+    pub(super) fn load_recovery(&self) -> AutoRecovery {
+        match self.auto_recovery {
+            AutoRecovery::On if !self.defaults.gives_up_commits => AutoRecovery::UnlessSoleVoter,
+            recovery => recovery,
+        }
+    }
+
     /// Returns the settings of a host application that has changed none of its `defaults`.
     pub fn new(defaults: Defaults) -> NodeSettings {
         NodeSettings {

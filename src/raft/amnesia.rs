@@ -126,8 +126,7 @@
 //!   what the server had acknowledged.
 //! * **A cluster of two voters** recovers from the loss of one disk only if the other voter leads until the
 //!   amnesia has ended. Otherwise no leader can be elected, because an election needs the vote of the server
-//!   with amnesia. If both voters have amnesia, `roll_call` lets them elect the one with the more complete
-//!   log.
+//!   with amnesia. `roll_call` helps if both voters have amnesia, or if the amnesia is a mere precaution.
 //! * **[C dqlite], Canonical's original C implementation, ignores `past-unknown`.** An emptied server that
 //!   runs C dqlite votes and acknowledges as soon as it has a configuration, and can thus cause the loss
 //!   described above.
@@ -185,6 +184,8 @@ pub struct Amnesia {
     /// Index and term of the last commit that this server had recorded on disk, if the log has lost that
     /// entry.
     pub(super) lost_commit: Option<(Index, Term)>,
+    /// Whether this server has found no sign of a loss. Its directory may be a complete copy, for example.
+    pub(super) is_precaution: bool,
     /// Whether [`Output::CommitsMayBeLost`] has been emitted.
     pub(super) has_warned: bool,
 }
@@ -243,6 +244,7 @@ impl Raft {
             verdict_term: Term(0),
             polled_terms: BTreeSet::new(),
             lost_commit: None,
+            is_precaution: false,
             has_warned: false,
             asked: None,
             term: self.term,
@@ -507,8 +509,21 @@ impl Raft {
         }
     }
 
+    /// Ends the amnesia of a leader that a roll call has made electable, once an entry of its own term is
+    /// durable. Until then a full disk or a crash can take that entry away, and without amnesia the server
+    /// would then vote for a log that the roll call has not seen.
+    pub(super) fn end_amnesia_as_leader(&mut self, out: &mut Outputs) {
+        if !matches!(self.state, StateData::Leader(_)) || !self.has_required_position() {
+            return;
+        }
+        let is_stored = self.log.term_at(self.persistence.persisted_index()) == Some(self.term);
+        if is_stored || self.has(RaftDefect::ElectionEndsAmnesia) {
+            self.end_amnesia(out);
+        }
+    }
+
     /// Ends amnesia unconditionally, and requests the removal of the file `past-unknown`.
-    pub(super) fn end_amnesia(&mut self, out: &mut Outputs) {
+    fn end_amnesia(&mut self, out: &mut Outputs) {
         self.check_lost_commit_is_back(out);
         self.amnesia = None;
         self.saved_configuration = LoggedConfiguration::default();

@@ -35,6 +35,7 @@ impl Raft {
             self.take_snapshot_if_due(out);
         }
         self.count_votes(out);
+        self.end_amnesia_as_leader(out);
         self.commit_by_counting(out);
         self.confirm_reads(out);
         self.send_timeout_now(out);

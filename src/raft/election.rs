@@ -445,17 +445,17 @@ impl Raft {
             if persisted > self.commit_index {
                 self.advance_commit(persisted, out);
             }
-            self.repeat_forced_configuration(out);
+            // A leader's amnesia ends only with an entry of its own term.
+            if !self.repeat_forced_configuration(out) && self.has_required_position() {
+                self.append_barrier(out);
+            }
             self.replicate(out);
         } else if !self.repeat_forced_configuration(out) {
             // A leader learns which earlier entries are committed by committing an entry of its own term
             // (dissertation 6.4).
             self.append_barrier(out);
         }
-        // This write follows the barrier, so a crash cannot leave a server that votes but lacks that entry.
-        if self.has_required_position() {
-            self.end_amnesia(out);
-        }
+        self.end_amnesia_as_leader(out);
     }
 
     /// Enters the follower state. If the server was the leader, the requests that wait for a commit fail,

@@ -456,6 +456,7 @@ mod tests {
             snapshot_trailing: 8192,
             trailing_strategy: TrailingStrategy::Static,
             log_memory_bytes: usize::MAX,
+            gives_up_commits: false,
         };
         let payload = Configuration { servers: vec![server] }.encode();
         let start = Start {

@@ -213,7 +213,8 @@ impl Raft {
         }
     }
 
-    fn lost_commit(&self) -> Option<(Index, Term)> {
+    /// Returns the index and the term of the commit that the log of this server has lost, if it knows one.
+    pub(super) fn lost_commit(&self) -> Option<(Index, Term)> {
         self.amnesia.as_ref()?.lost_commit
     }
 

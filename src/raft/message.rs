@@ -102,6 +102,10 @@ pub enum RollCall {
 pub struct RollCallReply {
     /// Present if the sender has amnesia. A verdict must repeat this nonce.
     pub amnesia: Option<Nonce>,
+    /// Whether the amnesia is a mere precaution, because the sender has found no sign of a loss.
+    pub is_precaution: bool,
+    /// Index and term of a committed entry that the sender's log has lost.
+    pub lost_commit: Option<(Index, Term)>,
     /// Whether the sender's configuration allows the sender to lead.
     pub is_electable: bool,
     /// Leader of the sender's term, if the sender knows one.

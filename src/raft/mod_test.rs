@@ -19,6 +19,7 @@ pub(super) fn options() -> RaftOptions {
         snapshot_trailing: 6,
         trailing_strategy: TrailingStrategy::Static,
         log_memory_bytes: 0,
+        gives_up_commits: false,
     }
 }
 
@@ -387,6 +388,8 @@ fn any_message() -> impl Strategy<Value = Message> {
             let configuration = voters(&[1, 2, 3]);
             let reply = RollCall::Reply(Box::new(RollCallReply {
                 amnesia: asks_log_end.filter(|_| pre_vote),
+                is_precaution: supports_lease,
+                lost_commit: None,
                 is_electable: disrupt_leader,
                 leader: None,
                 configuration: LoggedConfiguration { index: Index(1), configuration, is_committed: pre_vote },

@@ -58,6 +58,9 @@ pub struct RaftOptions {
     /// Memory for entries that are applied and durable, in bytes. Above this limit, the payloads of the
     /// oldest entries are dropped from memory, and are read from disk if a follower needs them.
     pub log_memory_bytes: usize,
+    /// Whether a [roll call](super::roll_call) may continue with a log that lacks an entry which a server
+    /// knows to be committed.
+    pub gives_up_commits: bool,
 }
 
 impl RaftOptions {

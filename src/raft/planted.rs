@@ -161,6 +161,12 @@ defects! {
     /// A roll call trusts the log with the highest last term, although a later leader may have committed the
     /// entries of another log.
     RollCallIgnoresForks,
+    /// A roll call succeeds although the most complete log lacks a commit that a server has recorded.
+    RollCallIgnoresLostCommits,
+    /// A roll call takes any log that is long enough for one that contains a lost commit.
+    RollCallIgnoresTermOfLostCommit,
+    /// The amnesia of a leader ends with its election, before its first entry is durable.
+    ElectionEndsAmnesia,
     /// After the verdict of a roll call, a server with amnesia supports any log.
     VerdictAllowsAnyCandidate,
     /// The receiver of a verdict may still vote in terms in which it may have voted before.

@@ -9,8 +9,8 @@
 //!
 //! Amnesia can never end in this way if the voters without amnesia are too few for a quorum. For example, two
 //! of three voters may have lost the end of their logs. The cluster would then be without a leader for ever.
-//! Waiting brings no data back, so the cluster should instead continue with the most complete log that has
-//! survived.
+//! The cluster should instead continue with the most complete log that has survived, unless that log is known
+//! to lack a commit.
 //!
 //! # The solution
 //!
@@ -22,8 +22,9 @@
 //!    when a server with amnesia refuses to vote for it, and sends an *invitation* with the refusal. A
 //!    leader becomes a caller when too many of its followers report amnesia.
 //! 2. In each *round*, the caller sends a *question* to every member of the cluster. A *reply* states the
-//!    sender's term, the end of its log, whether it has amnesia, and the newest configuration that it has
-//!    ever stored ([`newest_configuration`](super::newest_configuration)).
+//!    sender's term, the end of its log, whether it has amnesia, the last commit that it knows to have lost,
+//!    and the newest configuration that it has ever stored
+//!    ([`newest_configuration`](super::newest_configuration)).
 //! 3. The caller judges the replies by the rules of [`roll_call_rules`](super::roll_call_rules). The main
 //!    rules are that all voters and stand-bys have replied, and that no reply shows anything that the most
 //!    complete log of a voter lacks. Otherwise the cluster keeps waiting, and [`Raft::roll_call_obstacle`]
@@ -34,8 +35,8 @@
 //!    vote. So it records a vote for itself, without campaigning, which prevents any further vote in that
 //!    term. From now on it votes for candidates whose logs reach the required position, with one exception
 //!    (see "Logs that the roll call has not seen").
-//! 6. The amnesia of a voter ends when the voter is elected, or when it follows a leader and its durable log
-//!    has reached the required position and an entry of that leader's term.
+//! 6. The amnesia of a voter ends when its durable log has reached the required position and an entry of the
+//!    new leader's term. This applies to that leader too.
 //!
 //! # Example
 //!
@@ -63,9 +64,14 @@
 //! 4. Steps 2 and 3 assume that the caller has polled the real voters, and step 3 extends to every committed
 //!    entry that any server still has. [`roll_call_rules`](super::roll_call_rules) explains both.
 //!
-//! So the only entries that can be lost are entries that **no** voter or stand-by has any more. Each receiver
-//! of a verdict warns the operator of that possibility ([`Output::CommitsMayBeLost`]). The only exception is
-//! a caller that has led the latest term and has lost nothing, because that caller has every commit.
+//! So the only entries that can be lost are entries that **no** voter or stand-by has any more, or has
+//! recorded as committed. A server records its commit index about once a second, so the very last commits can
+//! be among them. Each receiver of a verdict warns the operator of that possibility
+//! ([`Output::CommitsMayBeLost`]), with two exceptions: the caller has led the latest term and has lost
+//! nothing, or no voter has found any sign of a loss, as after a move of all directories to new disks.
+//!
+//! A caller may be a host of the C API, or run release 0.4.0, and then ignores lost commits. So a receiver
+//! also rejects a verdict whose position is before its own lost commit.
 //!
 //! # Logs that the roll call has not seen
 //!
@@ -76,8 +82,8 @@
 //! of S3, which ends in term 5, compares as newer.
 //!
 //! So the receiver of a verdict also refuses a candidate whose log ends in a term between that of the
-//! required position and that of the verdict. And it keeps its amnesia until it has an entry of its new
-//! leader's term, after which Raft's usual comparison of logs refuses S3.
+//! required position and that of the verdict. And it keeps its amnesia until an entry of the new leader's
+//! term is on its disk, after which Raft's usual comparison of logs refuses S3.
 //!
 //! # Servers that do not reply
 //!
@@ -282,10 +288,12 @@ impl Raft {
         replies.insert(self.options.id, PolledServer { term: self.term, end, reply: self.roll_call_reply() });
 
         self.roll_call.obstacle = None;
-        let (term, end, receivers) = match self.judge_round(&replies) {
+        let (term, end, receivers, has_losses) = match self.judge_round(&replies) {
             RollCallOutcome::NothingToDo => return,
             RollCallOutcome::Blocked(obstacle) => return self.roll_call.obstacle = Some(obstacle),
-            RollCallOutcome::Proven { term, end, voters_with_amnesia } => (term, end, voters_with_amnesia),
+            RollCallOutcome::Proven { term, end, voters_with_amnesia, has_losses } => {
+                (term, end, voters_with_amnesia, has_losses)
+            }
         };
         let is_new =
             |(id, nonce): &(ServerId, Nonce)| *id != self.options.id && earlier_nonces.get(id) != Some(nonce);
@@ -294,7 +302,7 @@ impl Raft {
             self.roll_call.due = self.now;
             return;
         }
-        let may_have_lost_commits = !self.has_led_without_loss(term);
+        let may_have_lost_commits = has_losses && !self.has_led_without_loss(term);
         for (id, nonce) in receivers {
             if let Some(address) = self.polled_servers().get(&id) {
                 let verdict = self.roll_call_message(RollCall::Verdict { may_have_lost_commits }, nonce);
@@ -324,8 +332,7 @@ impl Raft {
     /// Whether this server can state which entries it has. A server with an empty directory cannot, and
     /// neither can a server whose log is being replaced by a snapshot.
     fn can_reply(&self) -> bool {
-        let has_lost_commit = self.amnesia.as_ref().is_some_and(|amnesia| amnesia.lost_commit.is_some());
-        let has_past = has_lost_commit || self.newest_configuration().index > Index(0);
+        let has_past = self.lost_commit().is_some() || self.newest_configuration().index > Index(0);
         has_past && self.installation.is_none()
     }
 
@@ -333,6 +340,8 @@ impl Raft {
         let (_, current_leader) = self.role();
         RollCallReply {
             amnesia: self.amnesia.as_ref().map(|amnesia| amnesia.nonce),
+            is_precaution: self.amnesia.as_ref().is_some_and(|amnesia| amnesia.is_precaution),
+            lost_commit: self.lost_commit(),
             is_electable: self.is_electable(),
             leader: current_leader,
             configuration: self.newest_configuration().to_owned(),
@@ -369,7 +378,9 @@ impl Raft {
                 self.receive_reply(from.id, nonce, PolledServer { term, end, reply: *reply }, out);
             }
             RollCall::Verdict { may_have_lost_commits } => {
-                if self.amnesia.as_ref().is_some_and(|amnesia| amnesia.nonce == nonce) {
+                let is_too_short = self.lost_commit().is_some_and(|(index, _)| index > end.1);
+                let is_current = self.amnesia.as_ref().is_some_and(|amnesia| amnesia.nonce == nonce);
+                if is_current && (!is_too_short || self.gives_up_commits()) {
                     self.accept_verdict(term, end, may_have_lost_commits, out);
                 }
             }

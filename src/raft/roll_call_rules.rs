@@ -3,8 +3,8 @@
 //!
 //! Raft compares two logs by their last entries, and trusts the newest configuration in a log. Both rules
 //! rely on disks that forget nothing. After a majority has lost the ends of its logs, they can elect a second
-//! leader, or discard commits that a server still has. A roll call is the only rule that may discard commits
-//! without an operator, so the cluster waits whenever the replies leave a doubt:
+//! leader, or discard commits that a server still has. So the cluster waits whenever the replies leave a
+//! doubt:
 //!
 //! * **Every voter and stand-by must reply** ([`RollCallObstacle::Silent`]). The silent server could have the
 //!   only copy of a commit. If the caller's configuration may be uncommitted, this applies to the previous
@@ -18,6 +18,11 @@
 //!   ([`RollCallObstacle::LaterConfiguration`]). For example, the votes have passed from S2 and S3 to S4 and
 //!   S5, and then S1, S2 and S3 lose the entries with those changes. S4 and S5 are a quorum of the real
 //!   voters and elect a leader. If S1, S2 and S3 also elected a leader, both leaders would commit writes.
+//! * **The most complete log must have every recorded commit** ([`RollCallObstacle::CommitMissing`]). For
+//!   example, the file `committed` of S2 named entry 100 when S2 found that its log ends at 97. If the best
+//!   log ends at 99, an acknowledged write is gone, and only an operator may accept that. Hosts of the C API
+//!   are exempt ([`RaftOptions::gives_up_commits`](super::RaftOptions)), because they restore all members
+//!   from backups and expect the cluster to continue.
 //! * **Logs must not differ if a later term has left no entries** ([`RollCallObstacle::LogsDiffer`]). For
 //!   example, S1 has entries of term 2 up to index 90, and S2 has other entries of term 3 up to index 60.
 //!   S1 was elected in term 4 and committed its entries with entry 91, which all servers have lost. The log
@@ -30,7 +35,9 @@
 //! obstacle to the voter with the most complete log.
 //!
 //! A roll call also has no effect while the voters without amnesia are a quorum, or while only one voter has
-//! amnesia. So a single server that has lost data never gets to vote through a roll call.
+//! amnesia. So a single server that has lost data never gets to vote through a roll call. The exception is
+//! one of two voters whose amnesia is a mere precaution, for example after a move to a new disk. The other
+//! voter has every commit, and cannot be elected without that vote.
 
 use super::message::{Nonce, RollCallReply};
 use super::planted::RaftDefect;
@@ -57,6 +64,8 @@ pub enum RollCallObstacle {
     NonVoterAhead(ServerId),
     /// This server knows of a configuration that the most complete log lacks.
     LaterConfiguration(ServerId),
+    /// This server has lost the committed entry with this index, and the most complete log lacks it too.
+    CommitMissing(ServerId, Index),
     /// This server has other entries than the caller, and either log could be the one with the commits.
     LogsDiffer(ServerId),
 }
@@ -74,6 +83,8 @@ pub enum RollCallOutcome {
         end: (Term, Index),
         /// Receivers of the verdict, each with the nonce of its amnesia.
         voters_with_amnesia: Vec<(ServerId, Nonce)>,
+        /// Whether one of them may have lost commits that were too recent to be recorded.
+        has_losses: bool,
     },
 }
 
@@ -104,13 +115,15 @@ impl Raft {
         let voters: BTreeSet<ServerId> =
             configurations.iter().flat_map(|configuration| configuration.voters()).map(|it| it.id).collect();
         let voters_with_amnesia: Vec<_> =
-            voters.into_iter().filter_map(|id| Some((id, amnesia_of(id)?))).collect();
+            voters.iter().filter_map(|id| Some((*id, amnesia_of(*id)?))).collect();
+        let has_losses = voters_with_amnesia.iter().any(|(id, _)| !replies[id].reply.is_precaution);
+        let amnesia_count_min = if has_losses || voters.len() < 2 { 2 } else { 1 };
         // The intact voters may be stuck with a configuration that the caller lacks. The caller then names
         // that obstacle, even if its own configuration has an intact quorum.
         let reported = replies.values().map(|server| &server.reply.configuration);
         let unknown = reported.filter(|other| !self.log_covers(other)).map(|other| &other.configuration);
         let is_stuck = configurations.iter().copied().chain(unknown).any(lacks_quorum);
-        if voters_with_amnesia.len() < 2 || !is_stuck {
+        if voters_with_amnesia.len() < amnesia_count_min || !is_stuck {
             return RollCallOutcome::NothingToDo;
         }
         let own_end = (self.log.last_term(), self.log.last_index());
@@ -121,12 +134,14 @@ impl Raft {
         }
         let term = replies.values().map(|server| server.term).fold(self.term, Term::max);
         let obstacle = self.find_obstacle(replies, &configurations, term, end);
-        if end > own_end && (obstacle.is_some() || !is_committed) {
+        // A caller that is behind knows of the most complete log only where it ends.
+        let is_certain = matches!(obstacle, Some(RollCallObstacle::CommitMissing(_, index)) if index > end.1);
+        if end > own_end && (obstacle.is_some() || !is_committed) && !is_certain {
             return RollCallOutcome::NothingToDo;
         }
         match obstacle {
             Some(obstacle) => RollCallOutcome::Blocked(obstacle),
-            None => RollCallOutcome::Proven { term, end, voters_with_amnesia },
+            None => RollCallOutcome::Proven { term, end, voters_with_amnesia, has_losses },
         }
     }
 
@@ -160,11 +175,29 @@ impl Raft {
         if let Some(id) = find(&|server| self.knows_later_configuration(server, replies)) {
             return Some(RollCallObstacle::LaterConfiguration(id));
         }
+        for (id, server) in replies {
+            if let Some(lost) = server.reply.lost_commit.filter(|lost| !self.may_continue_with(end, *lost)) {
+                return Some(RollCallObstacle::CommitMissing(*id, lost.0));
+            }
+        }
         let (last_term, _) = end;
         if highest_term > last_term && !self.has(RaftDefect::RollCallIgnoresForks) {
             return find(&|server| !self.is_part_of(server.end, last_term)).map(RollCallObstacle::LogsDiffer);
         }
         None
+    }
+
+    /// Whether the most complete log, which ends at `end`, is known to contain the commit at `index` and
+    /// `term`, or need not contain it.
+    fn may_continue_with(&self, end: (Term, Index), (index, term): (Index, Term)) -> bool {
+        let has_term =
+            self.is_part_of((term, index), end.0) || self.has(RaftDefect::RollCallIgnoresTermOfLostCommit);
+        index <= end.1 && has_term || self.gives_up_commits()
+    }
+
+    /// Whether a roll call may continue without a commit that a server has recorded.
+    pub(super) fn gives_up_commits(&self) -> bool {
+        self.options.gives_up_commits || self.has(RaftDefect::RollCallIgnoresLostCommits)
     }
 
     /// Whether `server` has evidence of a configuration that the log of this server lacks. The evidence is

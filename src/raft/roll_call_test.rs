@@ -26,7 +26,7 @@ fn all_lengths(servers: u32) -> impl Iterator<Item = Vec<usize>> {
 }
 
 /// Runs servers 1, 2 and so on with logs of these lengths for a minute, and returns the first leader. All
-/// but `whole` have amnesia.
+/// but `whole` have amnesia, and give up their lost commits.
 fn first_leader(change: &Change, lengths: &[usize], whole: &[u64]) -> Option<u64> {
     first_leader_with(change, lengths, |id, start| {
         start.has_amnesia = !whole.contains(&id);
@@ -46,16 +46,21 @@ fn first_leader_with(
         adjust(id, &mut start);
         start
     };
-    run((1..).zip(lengths).map(start).collect()).ok()
+    run_with((1..).zip(lengths).map(start).collect(), true).ok()
 }
 
 /// Runs servers 1, 2 and so on for a minute. Returns the first leader, or else the obstacles that the servers
 /// name.
 fn run(starts: Vec<Start>) -> Result<u64, Vec<RollCallObstacle>> {
+    run_with(starts, false)
+}
+
+fn run_with(starts: Vec<Start>, gives_up_commits: bool) -> Result<u64, Vec<RollCallObstacle>> {
     let mut servers = BTreeMap::new();
     let mut inputs = VecDeque::new();
     for (id, start) in (1..).zip(starts) {
-        let options = RaftOptions { id: ServerId(id), address: format!("s{id}"), ..options() };
+        let options =
+            RaftOptions { id: ServerId(id), address: format!("s{id}"), gives_up_commits, ..options() };
         servers.insert(id, Raft::new(options, id));
         inputs.push_back((id, Input::Start(start)));
     }
@@ -202,4 +207,44 @@ fn a_removed_voter_may_stay_silent_only_if_its_removal_is_committed() {
         });
         assert_eq!(leader, expected, "committed up to {committed}");
     }
+}
+
+/// Returns the start of a server that has lost the entries after `log`, among them this commit.
+fn lacking(term: u64, log: &[Entry], (index, commit_term): (u64, u64)) -> Start {
+    let mut start = damaged(term, log);
+    start.recorded_commits.lost_commit = Some((Index(index), Term(commit_term)));
+    start
+}
+
+#[test]
+fn the_voters_continue_only_with_a_log_that_has_every_recorded_commit() {
+    let log = [change(1, &voters(&[1, 2, 3])), command(2, 1), command(3, 2)];
+    let starts = |lost| vec![lacking(3, &log[..1], lost), damaged(3, &log[..2]), start_of(3, log.to_vec())];
+    for present in [(2, 2), (3, 3)] {
+        assert_eq!(run(starts(present)), Ok(3), "{present:?}");
+    }
+    for missing in [(4, 3), (3, 2)] {
+        let obstacle = RollCallObstacle::CommitMissing(ServerId(1), Index(missing.0));
+        assert_eq!(run(starts(missing)), Err(vec![obstacle]), "{missing:?}");
+        assert_eq!(run_with(starts(missing), true), Ok(3), "{missing:?}");
+    }
+}
+
+#[test]
+fn a_commit_that_only_a_stand_by_has_recorded_stops_the_voters() {
+    let mut configuration = voters(&[1, 2, 3, 4]);
+    configuration.servers[3].role = RaftRole::Standby;
+    let log = [change(1, &configuration), command(1, 1)];
+    let starts = [vec![damaged(1, &log); 3], vec![lacking(1, &log, (3, 1))]].concat();
+    assert_eq!(run(starts), Err(vec![RollCallObstacle::CommitMissing(ServerId(4), Index(3))]));
+}
+
+#[test]
+fn one_of_two_voters_votes_again_only_if_its_amnesia_is_a_precaution() {
+    let log = [change(1, &voters(&[1, 2])), command(1, 1), command(1, 2)];
+    let starts = |first| vec![first, start_of(1, log.to_vec())];
+    assert_eq!(run(starts(damaged(1, &log[..2]))), Ok(2));
+    assert_eq!(run(starts(lacking(1, &log[..2], (3, 1)))), Err(Vec::new()));
+    assert_eq!(run(starts(Start { has_losses: true, ..damaged(1, &log[..2]) })), Err(Vec::new()));
+    assert_eq!(run_with(starts(damaged(1, &log[..2])), true), Err(Vec::new()));
 }

@@ -74,6 +74,9 @@ impl Raft {
         }
         if let Some(amnesia) = &mut self.amnesia {
             amnesia.lost_commit = lost_commit;
+            // A host that gives up commits gets no amnesia as a precaution, so its mark stems from a loss.
+            let has_losses = start.has_losses || had_no_log || lost_commit.is_some();
+            amnesia.is_precaution = !has_losses && !self.options.gives_up_commits;
         }
 
         let configuration = self.configurations.current();

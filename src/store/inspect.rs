@@ -102,6 +102,9 @@ pub struct DirectoryContents {
     pub has_lost_vote: bool,
     /// Whether the log has lost its end, either in the files of `set_aside` or in a file that is missing.
     pub has_lost_entries: bool,
+    /// The error with which a start fails because the only voter has lost committed entries. A host of the C
+    /// API starts nevertheless, as the other fields describe.
+    pub sole_voter_refusal: Option<Error>,
     /// Whether the server has amnesia, or would get amnesia at its start, and so would not vote.
     pub has_amnesia: bool,
     /// Index of the newest entry that commits a staged transaction (a large transaction that was replicated
@@ -218,13 +221,13 @@ fn contents(
     files: &[FoundFile],
     end_before_recovery: (Term, Index),
 ) -> Result<DirectoryContents, Error> {
-    let aside: Vec<&String> = attempt.repairs.iter().filter_map(StartupRepair::set_aside).collect();
+    let aside: Vec<String> = attempt.repairs.iter().filter_map(StartupRepair::set_aside).collect();
     let entries_of = |file: &FoundFile| match (StoreFileName::parse(&file.name), file.kind) {
         (StoreFileName::Closed(name), _) => Some(name.last.0 - name.first.0 + 1),
         (_, FileKind::OpenSegment { entries, .. }) => entries,
         _ => None,
     };
-    let is_aside = |file: &FoundFile| aside.contains(&&file.name);
+    let is_aside = |file: &FoundFile| aside.contains(&file.name);
     let set_aside =
         files.iter().filter(|file| is_aside(file)).map(|file| (file.name.clone(), entries_of(file)));
     // If a snapshot has superseded the log, the start drops the whole log. A torn write at the end of such a
@@ -258,6 +261,7 @@ fn contents(
         staged_commit: staged_commit(&attempt),
         snapshot: attempt.snapshot.map(|(_, snapshot)| (snapshot.point, snapshot.content.size())),
         notes: attempt.notes,
+        sole_voter_refusal: attempt.sole_voter_refusal,
     })
 }
 

@@ -47,7 +47,9 @@
 //! * **The last closed segment, 201-300, has a wrong checksum.** If the application allows automatic recovery
 //!   ([`AutoRecovery::On`]), the loader renames that segment and `open-1` to `corrupt-*`, and S1 starts with
 //!   a log that ends at 200. Before the renaming, S1 is durably marked as having *[amnesia]*: it may have
-//!   forgotten acknowledged entries, and so does not vote until a leader has brought it up to date.
+//!   forgotten acknowledged entries, and so does not vote until a leader has brought it up to date. A sole
+//!   voter has no such leader, so it refuses to start ([`AutoRecovery::UnlessSoleVoter`]), or else keeps the
+//!   entries before the damage.
 //! * **The segment 101-200 is damaged or missing.** The load fails, because the loader only ever drops the
 //!   last files of a log.
 //!
@@ -63,7 +65,7 @@ use super::error::{Error, describe, is_no_space};
 use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName};
 use super::fs::{Fs, WritableFile, write_file};
 use super::id_file::{self, ID_FILE};
-use super::load_closed::{ClosedSegments, LoadShortcut, LogReplay, Unloadable};
+use super::load_closed::{ClosedSegments, LoadShortcut, LogReplay, ShortenedSegment, Unloadable};
 use super::load_losses::{LossDetector, Losses};
 use super::metadata::{self, RaftMetadata};
 use super::placement::{SegmentLocator, is_of_older_term};
@@ -97,7 +99,10 @@ const COPY_AGAIN: &str = ". Copy the directory again, into an empty one";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AutoRecovery {
     /// Rename the damaged segments to `corrupt-*` and start without them, as C dqlite does by default.
+    /// A sole voter keeps the entries before the damage.
     On,
+    /// Like `On`, but a sole voter refuses to start, because no other server can send the entries again.
+    UnlessSoleVoter,
     /// Refuse to start.
     Off,
 }
@@ -194,6 +199,11 @@ pub(super) enum StartupRepair {
     SetAside(String),
     /// Saves a `corrupt-*` copy of a damaged segment whose intact beginning stays in the log.
     SetAsideCopy(String),
+    /// Saves a `corrupt-*` copy of a damaged closed segment, and replaces the segment by its beginning.
+    Shorten {
+        damaged: ClosedName,
+        shortened: ShortenedSegment,
+    },
     /// Moves a damaged or useless file, which the log does not need, into a subdirectory `removed-N`.
     MoveAway(String),
     /// Deletes a file.
@@ -209,20 +219,17 @@ pub(super) enum StartupRepair {
 
 impl StartupRepair {
     fn file(&self) -> String {
-        use StartupRepair::{Close, MoveAway, Remove, Reveal, SetAside, SetAsideCopy};
+        use StartupRepair::{Close, MoveAway, Remove, Reveal, SetAside, SetAsideCopy, Shorten};
         match self {
             SetAside(name) | SetAsideCopy(name) | MoveAway(name) | Remove(name) => name.clone(),
-            Reveal(name) => name.to_string(),
+            Reveal(name) | Shorten { damaged: name, .. } => name.to_string(),
             Close { open, .. } => open.to_string(),
         }
     }
 
     /// Returns the name of the file if this change renames the file to `corrupt-*`.
-    pub(super) fn set_aside(&self) -> Option<&String> {
-        match self {
-            StartupRepair::SetAside(name) => Some(name),
-            _ => None,
-        }
+    pub(super) fn set_aside(&self) -> Option<String> {
+        matches!(self, StartupRepair::SetAside(_) | StartupRepair::Shorten { .. }).then(|| self.file())
     }
 }
 
@@ -233,13 +240,15 @@ pub(super) struct LoadAttempt {
     pub(super) repairs: Vec<StartupRepair>,
     pub(super) notes: Vec<String>,
     /// The subset of `notes` that describes damage.
-    damage: Vec<String>,
+    pub(super) damage: Vec<String>,
     /// The open segment that ends with a torn write, if any.
     pub(super) torn: Option<OpenName>,
     /// The last open segment with entries, if that segment does not record its first index. C dqlite has
     /// written such a segment, and a missing file before it cannot be detected from the segment itself.
     pub(super) unplaced: Option<OpenName>,
     pub(super) losses: Losses,
+    /// The error for [`AutoRecovery::UnlessSoleVoter`], if the only voter has lost committed entries.
+    pub(super) sole_voter_refusal: Option<Error>,
 }
 
 impl LoadAttempt {
@@ -456,9 +465,9 @@ impl DirectoryLoader<'_> {
         recovery: AutoRecovery,
         shortcut: Option<LoadShortcut<'_>>,
     ) -> Result<LoadAttempt, Error> {
-        let attempt = match (self.attempt(listing, shortcut), recovery) {
-            (Err(damage), AutoRecovery::On) => self.attempt_without(listing, damage),
-            (attempt, _) => attempt,
+        let attempt = match (self.attempt(listing, shortcut, None), recovery) {
+            (attempt @ Ok(_), _) | (attempt, AutoRecovery::Off) => attempt,
+            (Err(damage), _) => self.attempt_without(listing, damage),
         };
         attempt.map_err(|damage| Error::Damaged { cause: damage.text, advice: damage.advice })
     }
@@ -467,6 +476,7 @@ impl DirectoryLoader<'_> {
         &self,
         listing: &DataDirectoryListing,
         shortcut: Option<LoadShortcut<'_>>,
+        shortened: Option<&ShortenedSegment>,
     ) -> Result<LoadAttempt, LoadDamage> {
         let snapshot = self.snapshot.clone();
         let mut repairs = Vec::new();
@@ -496,7 +506,7 @@ impl DirectoryLoader<'_> {
             (Some(closed), Some(_)) => closed.first,
             (None, Some((name, _))) => name.index.next(),
         };
-        let log = self.load_closed(first_index, &closed, shortcut)?;
+        let log = self.load_closed(first_index, &closed, shortcut, shortened)?;
         let mut attempt = LoadAttempt {
             snapshot,
             log,
@@ -506,6 +516,7 @@ impl DirectoryLoader<'_> {
             torn: None,
             unplaced: None,
             losses: Losses::default(),
+            sole_voter_refusal: None,
         };
         self.load_open(open, &mut attempt)?;
         if let Some(reason) = supersession(&attempt, &listing.closed, &closed) {
@@ -521,12 +532,14 @@ impl DirectoryLoader<'_> {
         first_index: Index,
         closed: &[ClosedName],
         shortcut: Option<LoadShortcut<'_>>,
+        shortened: Option<&ShortenedSegment>,
     ) -> Result<StoredLog, LoadDamage> {
         let mut segments = ClosedSegments {
             fs: self.fs,
             dir: self.path,
             memory_bytes: self.log_memory_bytes,
             outline: None,
+            shortened,
         };
         let mut replay = None;
         match shortcut {
@@ -598,7 +611,10 @@ impl DirectoryLoader<'_> {
             }
         }
         aside.extend(listing.open.iter().filter(|open| !rest.open.contains(open)).map(OpenName::to_string));
-        let Ok(mut attempt) = self.attempt(&rest, None) else { return Err(damage) };
+        if let Some(attempt) = self.attempt_up_to_damage(listing, &rest, &damage) {
+            return Ok(attempt);
+        }
+        let Ok(mut attempt) = self.attempt(&rest, None, None) else { return Err(damage) };
         attempt.note_damage(format!("set aside as corrupt: {}; {}", aside.join(", "), damage.text));
         attempt.losses.has_lost_entries = true;
         let voters = attempt.voters();
@@ -614,6 +630,33 @@ impl DirectoryLoader<'_> {
         // otherwise a crash could leave an open segment that seems to continue an earlier part of the log.
         attempt.repairs.splice(0..0, aside.into_iter().rev().map(StartupRepair::SetAside));
         Ok(attempt)
+    }
+
+    /// Makes a second attempt with the entries before the damage in the last closed segment, because a sole
+    /// voter cannot get them from a leader. `rest` lacks that segment and the open segments. Returns `None`
+    /// if there are no such entries, or if there may be other voters.
+    fn attempt_up_to_damage(
+        &self,
+        listing: &DataDirectoryListing,
+        rest: &DataDirectoryListing,
+        damage: &LoadDamage,
+    ) -> Option<LoadAttempt> {
+        let Some(SegmentName::Closed(damaged)) = damage.segment else { return None };
+        let shortened = ShortenedSegment::of(damaged, self.read_segment(damaged).ok()?)?;
+        let mut kept = rest.clone();
+        kept.closed.push(shortened.name);
+        let mut attempt = self.attempt(&kept, None, Some(&shortened)).ok()?;
+        let voters = attempt.voters();
+        let lost_voters = self.voters_set_aside(listing, rest, damage).ok()?;
+        if voters.len() != 1 || lost_voters.is_some_and(|lost| lost != voters) {
+            return None;
+        }
+        let last = shortened.name.last;
+        attempt.note_damage(format!("set aside as corrupt: the log after index {last}; {}", damage.text));
+        attempt.losses.has_lost_entries = true;
+        let open = listing.open.iter().rev().map(|name| StartupRepair::SetAside(name.to_string()));
+        attempt.repairs.splice(0..0, open.chain([StartupRepair::Shorten { damaged, shortened }]));
+        Some(attempt)
     }
 
     /// Returns whether the snapshot makes the last closed segment unnecessary: the snapshot contains all
@@ -637,7 +680,7 @@ impl DirectoryLoader<'_> {
         damage: LoadDamage,
     ) -> Result<LoadAttempt, LoadDamage> {
         let rest = DataDirectoryListing { closed: Vec::new(), ..listing.clone() };
-        let Ok(mut attempt) = self.attempt(&rest, None) else { return Err(damage) };
+        let Ok(mut attempt) = self.attempt(&rest, None, None) else { return Err(damage) };
         attempt.note_damage(format!("moved the log before the snapshot away: {}", damage.text));
         // Move the last closed segment last, because as long as any closed segment remains, the last one
         // determines the indexes of the open segments.
@@ -736,8 +779,11 @@ impl DirectoryLoader<'_> {
         let mut attempt = self.attempt_with(listing, recovery, shortcut)?;
         LossDetector { fs: self.fs, path: self.path, listing, metadata, recovery }
             .find_losses(&mut attempt)?;
+        if let (Some(refusal), AutoRecovery::UnlessSoleVoter) = (&attempt.sole_voter_refusal, recovery) {
+            return Err(refusal.clone());
+        }
         attempt.tidy(listing);
-        if recovery == AutoRecovery::On && id_file::is_damaged(self.fs, self.path) {
+        if recovery != AutoRecovery::Off && id_file::is_damaged(self.fs, self.path) {
             attempt.note_damage(format!(
                 "moved {ID_FILE} away, which is damaged: the server takes the id of its leader, or a new one"
             ));
@@ -867,15 +913,17 @@ impl DirectoryLoader<'_> {
             };
             folder.move_file(name)
         };
+        let save_copy =
+            |name: &str| write_file(self.fs, self.path, &aside(name), &self.fs.read(&self.file(name))?);
         for repair in &attempt.repairs {
             let name = repair.file();
             let path = self.file(&name);
             let done = match repair {
                 StartupRepair::SetAside(_) => self.fs.rename(&path, &self.file(aside(&name))),
-                StartupRepair::SetAsideCopy(_) => self
-                    .fs
-                    .read(&path)
-                    .and_then(|bytes| write_file(self.fs, self.path, &aside(&name), &bytes)),
+                StartupRepair::SetAsideCopy(_) => save_copy(&name),
+                StartupRepair::Shorten { damaged, shortened } => {
+                    save_copy(&name).and_then(|()| shortened.replace(self.fs, self.path, *damaged))
+                }
                 StartupRepair::MoveAway(_) => move_away(&name),
                 StartupRepair::Remove(_) => self.fs.remove(&path),
                 StartupRepair::Reveal(hidden) => self.fs.rename(&path, &self.file(hidden.revealed())),

@@ -10,14 +10,15 @@
 //! while the calling thread reads the newer half. A [`LoadShortcut`] can spare the node further reading.
 
 use super::file_names::ClosedName;
-use super::fs::Fs;
+use super::fs::{Fs, write_file};
 use super::outline::LogOutline;
-use super::segment::{FORMAT, Segment, Tail, fault_text};
+use super::segment::{FORMAT, HEADER_SIZE, Segment, Tail, fault_text};
 use super::segment_buffers::SegmentBuffers;
 use crate::codec::Reader;
 use crate::raft::{Entry, Index, StoredLog};
 use bytes::Bytes;
 use std::fmt::Display;
+use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::thread;
@@ -52,6 +53,34 @@ pub(super) struct LogReplay<'a> {
     pub(super) indexes: RangeInclusive<Index>,
 }
 
+/// The intact beginning of a damaged closed segment, as a segment of its own that has no file yet.
+#[derive(Debug)]
+pub(super) struct ShortenedSegment {
+    pub(super) name: ClosedName,
+    content: Bytes,
+}
+
+impl ShortenedSegment {
+    /// Returns the batches before the damage in `bytes`, the content of `damaged`. Returns `None` if there
+    /// are none, or more than the name allows.
+    pub(super) fn of(damaged: ClosedName, bytes: Bytes) -> Option<ShortenedSegment> {
+        if bytes.get(..HEADER_SIZE)? != FORMAT.to_le_bytes() {
+            return None;
+        }
+        let segment = Segment::parse(bytes);
+        let last = Index(damaged.first.0 + segment.count().checked_sub(1)?);
+        let name = ClosedName::new(damaged.first, last);
+        (last <= damaged.last).then(|| ShortenedSegment { name, content: segment.content() })
+    }
+
+    /// Writes this segment into `dir` in place of `damaged`. A crash may leave both, which a start takes for
+    /// an interrupted truncation.
+    pub(super) fn replace(&self, fs: &dyn Fs, dir: &Path, damaged: ClosedName) -> io::Result<()> {
+        write_file(fs, dir, &self.name.to_string(), &self.content)?;
+        if self.name == damaged { Ok(()) } else { fs.remove(&dir.join(damaged.to_string())) }
+    }
+}
+
 /// Loads the closed segments of the directory `dir`.
 pub(super) struct ClosedSegments<'a> {
     pub(super) fs: &'a dyn Fs,
@@ -60,6 +89,8 @@ pub(super) struct ClosedSegments<'a> {
     pub(super) memory_bytes: usize,
     /// The headers of segments that need not be read.
     pub(super) outline: Option<&'a LogOutline>,
+    /// A segment whose content is not read from its file.
+    pub(super) shortened: Option<&'a ShortenedSegment>,
 }
 
 impl ClosedSegments<'_> {
@@ -151,6 +182,9 @@ impl ClosedSegments<'_> {
     }
 
     fn read(&self, name: ClosedName, buffers: &SegmentBuffers) -> Result<Segment, Unloadable> {
+        if let Some(shortened) = self.shortened.filter(|shortened| shortened.name == name) {
+            return parse_closed(name, shortened.content.clone());
+        }
         let bytes = buffers.read(self.fs, &self.dir.join(name.to_string()));
         parse_closed(name, bytes.map_err(|e| Unloadable::fatal(name, &e))?)
     }

@@ -11,9 +11,9 @@
 //!   data file is empty or the `.meta` file is missing. If the log ends before the index of the lost
 //!   snapshot, the start is refused, because the databases would revert to an earlier state.
 //! * **The end of the log is lost.** A running node records a recent commit index in the file `committed`.
-//!   Entries are missing if the log ends before that index. With the setting `AutoRecovery::On`, the server
-//!   starts without the missing entries; otherwise the start is refused. The file may be up to a second out
-//!   of date, so the loss of the very last commits can go unnoticed.
+//!   Entries are missing if the log ends before that index. The setting [`AutoRecovery`] decides whether the
+//!   server starts without the missing entries. The file may be up to a second out of date, so the loss of
+//!   the very last commits can go unnoticed.
 //! * **The term and the vote are lost.** The files `metadata1` and `metadata2` hold the two latest versions
 //!   of these values. The values count as lost if the stored term is lower than a term in the log, if one of
 //!   the files is missing or cut short, or if the files contradict each other (for example, with two
@@ -23,9 +23,13 @@
 //! may therefore describe a log that an operator has since shortened or replaced. They are then removed.
 //!
 //! A server that starts despite a loss gets [`amnesia`](crate::raft::amnesia): it does not vote until a
-//! leader has brought it up to date. (A cluster's only voter is exempt, because no other leader could ever do
-//! that.) For example, `committed` on the voter S1 names entry 250, but the last log file, with the entries
-//! 201 to 300, is gone. S1 starts with the entries up to 200, and votes again only after it has caught up.
+//! leader has brought it up to date. For example, `committed` on the voter S1 names entry 250, but the last
+//! log file, with the entries 201 to 300, is gone. S1 starts with the entries up to 200, and votes again only
+//! after it has caught up.
+//!
+//! No leader can bring a cluster's only voter up to date, so its lost entries are lost for good. It refuses
+//! to start until an operator has accepted that with `dqlite repair`, unless its host uses the C API. A torn
+//! write at the end of the log is no loss, unless `committed` names one of its entries.
 
 use super::crc::crc;
 use super::error::Error;
@@ -94,6 +98,7 @@ impl LossDetector<'_> {
             self.find_lost_end(attempt, committed)?;
             attempt.repairs.push(StartupRepair::Remove(COMMITTED.into()));
         }
+        attempt.sole_voter_refusal = self.sole_voter_refusal(attempt, committed);
         // If the log has another history than `committed`, then `term-starts` describes that history too. As
         // a leader, this server would send those positions, and its followers would report lost commits.
         let is_outdated = committed.is_some_and(|committed| match attempt.log.header(committed.index) {
@@ -110,6 +115,26 @@ impl LossDetector<'_> {
         }
         self.find_lost_vote(attempt);
         Ok(())
+    }
+
+    /// Returns the error for a log that has lost its end, if no other voter has those entries. A sole voter
+    /// commits whatever it has stored, so a damaged segment counts even if `committed` does not name it.
+    fn sole_voter_refusal(&self, attempt: &LoadAttempt, committed: Option<CommitPosition>) -> Option<Error> {
+        let next = attempt.log.next_index();
+        let has_committed_alone = committed.is_some_and(|known| known.is_sole_voter && known.index >= next);
+        let is_sole_voter =
+            (has_committed_alone || attempt.voters().len() == 1) && !attempt.losses.has_lost_voters;
+        (attempt.losses.has_lost_entries && is_sole_voter).then(|| Error::Damaged {
+            cause: format!(
+                "the only voter has lost committed entries: {}",
+                attempt.damage.join("; ").replace("set aside as corrupt", "corrupt")
+            ),
+            advice: format!(
+                ". Nothing was changed. Restore the file or a backup. To continue without those writes, run \
+                 'dqlite repair {}'",
+                self.path.display()
+            ),
+        })
     }
 
     /// Handles a `committed` file that names an entry after the end of the log.

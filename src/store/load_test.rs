@@ -652,3 +652,69 @@ fn two_threads_load_one_log_and_report_its_first_damage() {
         dir
     });
 }
+
+fn load_as_own_host(dir: &Built) -> Result<LoadedState, Error> {
+    DataDirectory::open(dir.path()).unwrap().lock().unwrap().load(AutoRecovery::UnlessSoleVoter)
+}
+
+/// Returns the directory of a sole voter whose closed segment 2-4 is damaged in its last batch.
+fn sole_voter_with_damaged_end() -> Built {
+    of_bootstrap_node(&[None, None, None]).damage("0000000000000002-0000000000000004", 8 + 2 * 48 + 32)
+}
+
+#[test]
+fn a_sole_voter_that_lacks_commits_starts_only_after_a_repair() {
+    let committed = |dir: Built, index| {
+        CommitPosition { index: Index(index), term: Term(1), is_sole_voter: true }.write(&Disk, dir.path());
+        dir
+    };
+    let whole = || of_bootstrap_node(&[None, None, None]);
+    for (dir, kept) in [
+        (sole_voter_with_damaged_end(), 3),
+        (committed(whole(), 5), 4),
+        (committed(whole().torn(1), 5), 4),
+        (whole().open(1, 5..=6, ZEROS).damage("open-1", 0), 6),
+    ] {
+        let before = dir.files();
+        let refusal = load_as_own_host(&dir).unwrap_err();
+        assert!(refusal.to_string().contains("run 'dqlite repair "), "{refusal}");
+        assert_eq!(dir.files(), before);
+        let predicted = crate::store::DirectoryInspection::of(dir.path()).unwrap().contents.unwrap();
+        assert_eq!(predicted.sole_voter_refusal, Some(refusal));
+        crate::store::RepairPlan::plan(dir.path()).unwrap().run().unwrap();
+        assert_eq!(load_as_own_host(&dir).unwrap().next_index(), Index(kept + 1));
+    }
+    let unacknowledged = load_as_own_host(&committed(whole().torn(1), 4)).unwrap();
+    assert!(!unacknowledged.is_lossy && unacknowledged.damage.is_empty(), "{unacknowledged:?}");
+}
+
+#[test]
+fn a_sole_voter_that_has_lost_its_whole_log_refuses() {
+    let dir = Built::new();
+    CommitPosition { index: Index(5), term: Term(1), is_sole_voter: true }.write(&Disk, dir.path());
+    assert!(load_as_own_host(&dir).unwrap_err().to_string().contains("the only voter has lost"));
+}
+
+#[test]
+fn one_of_several_voters_starts_without_its_damaged_end_under_any_defaults() {
+    let name = "0000000000000002-0000000000000004";
+    for entries in [[Some(3), None, None], [None, None, Some(3)]] {
+        let size = |entry: &Option<u64>| batch_size(&[entry.map_or_else(|| self::entry(2), change)]);
+        let dir = of_bootstrap_node(&entries).damage(name, 8 + size(&entries[0]) + 32);
+        let loaded = load_as_own_host(&dir).unwrap();
+        assert_eq!((loaded.next_index(), loaded.has_amnesia), (Index(2), true), "{entries:?}");
+    }
+}
+
+#[test]
+fn a_sole_voter_of_the_c_api_keeps_its_entries_before_the_damage() {
+    let dir = sole_voter_with_damaged_end().open(1, 5..=6, ZEROS);
+    let (loaded, crashed) = dir.load_with_crashes(AutoRecovery::On);
+    assert_eq!((loaded.next_index(), loaded.is_lossy, loaded.has_amnesia), (Index(4), true, false));
+    for (operation, files) in crashed {
+        let dir = Built::of(&files);
+        assert_eq!(dir.load().unwrap().next_index(), Index(4), "before {operation}");
+        let is_copy = |name: &String| name.starts_with("corrupt-") && name.ends_with("0000000000000004");
+        assert!(dir.files().iter().any(is_copy), "before {operation}: {:?}", dir.files());
+    }
+}

@@ -65,7 +65,8 @@
 //!
 //! type 3, RequestVote
 //!     0 term | 8 candidate | 16 last index | 24 last term | 32 flags (absent from old servers) |
-//!     only in the reply to a roll call: 40 leader, or 0 | 48 configuration's index | 56 configuration
+//!     only in the reply to a roll call: 40 leader, or 0 | 48 configuration's index | 56 configuration |
+//!         with bit 27, the last two words: index and term of a commit that the sender has lost
 //!     flags: bit 0          the leader has requested this election
 //!            bit 1          pre-vote; C dqlite sends all higher bits as 0
 //!            bit 2          supports leases
@@ -76,6 +77,8 @@
 //!            bit 23         reply: the configuration is committed
 //!            bit 24         reply: the sender may be elected
 //!            bit 25         reply: the sender has amnesia, with a nonce in bits 36 to 47
+//!            bit 26         reply: the amnesia is a precaution, and the sender has found no loss
+//!            bit 27         reply: a lost commit follows the configuration, where release 0.4.0 ignores it
 //!
 //! type 4, RequestVoteResult
 //!     0 term | 8 granted (nonzero for yes) | 16 flags (absent from old servers)
@@ -160,6 +163,9 @@ const VERDICT_MAY_HAVE_LOST: u64 = 1 << 22;
 const REPLY_COMMITTED: u64 = 1 << 23;
 const REPLY_ELECTABLE: u64 = 1 << 24;
 const REPLY_AMNESIA: u64 = 1 << 25;
+const REPLY_PRECAUTION: u64 = 1 << 26;
+const REPLY_LOST_COMMIT: u64 = 1 << 27;
+const LOST_COMMIT_SIZE: usize = 16;
 /// Distance in bits from the nonce of the round to the nonce of the sender's amnesia.
 const REPLY_NONCE_SHIFT: u32 = 32;
 
@@ -376,9 +382,15 @@ fn encode_roll_call(part: &RollCall) -> (u64, Vec<u8>) {
             rest.put_u64_le(reply.leader.map_or(0, |leader| leader.0));
             rest.put_u64_le(index.0);
             rest.put_slice(&configuration.encode());
+            if let Some((index, term)) = reply.lost_commit {
+                rest.put_u64_le(index.0);
+                rest.put_u64_le(term.0);
+            }
             let amnesia = |nonce| REPLY_AMNESIA | encode_nonce(nonce) << REPLY_NONCE_SHIFT;
             let details = flag(*is_committed, REPLY_COMMITTED)
                 | flag(reply.is_electable, REPLY_ELECTABLE)
+                | flag(reply.is_precaution, REPLY_PRECAUTION)
+                | flag(reply.lost_commit.is_some(), REPLY_LOST_COMMIT)
                 | reply.amnesia.map_or(0, amnesia);
             (ROLL_CALL_REPLY, details)
         }
@@ -638,10 +650,16 @@ fn decode_roll_call(flags: u64, header: &mut Reader) -> Result<Option<RollCall>,
         ROLL_CALL_REPLY => {
             let leader = Some(ServerId(header.u64()?)).filter(|leader| leader.0 != 0);
             let index = Index(header.u64()?);
-            let configuration = Configuration::decode(header.take(header.remaining())?)?;
+            let has_lost_commit = flags & REPLY_LOST_COMMIT != 0;
+            let size = header.remaining().saturating_sub(if has_lost_commit { LOST_COMMIT_SIZE } else { 0 });
+            let configuration = Configuration::decode(header.take(size)?)?;
+            let lost_commit =
+                if has_lost_commit { Some((Index(header.u64()?), Term(header.u64()?))) } else { None };
             let is_committed = flags & REPLY_COMMITTED != 0;
             Some(RollCall::Reply(Box::new(RollCallReply {
                 amnesia: (flags & REPLY_AMNESIA != 0).then(|| decode_nonce(flags >> REPLY_NONCE_SHIFT)),
+                is_precaution: flags & REPLY_PRECAUTION != 0,
+                lost_commit,
                 is_electable: flags & REPLY_ELECTABLE != 0,
                 leader,
                 configuration: LoggedConfiguration { index, configuration, is_committed },

@@ -339,6 +339,8 @@ fn votes() -> impl Strategy<Value = Message> {
                         let servers = if words[1] & 16 != 0 { vec![server] } else { Vec::new() };
                         Some(RollCall::Reply(Box::new(RollCallReply {
                             amnesia: (words[1] & 1 != 0).then_some(Nonce((words[2] % Nonce::COUNT) as u16)),
+                            is_precaution: words[1] & 32 != 0,
+                            lost_commit: (words[1] & 64 != 0).then_some((Index(words[2]), Term(words[3]))),
                             is_electable: words[1] & 2 != 0,
                             leader: (words[1] & 4 != 0).then_some(ServerId(words[3] | 1)),
                             configuration: LoggedConfiguration {

@@ -171,6 +171,7 @@ impl Settings {
             snapshot_trailing: self.trailing,
             trailing_strategy: TrailingStrategy::Static,
             log_memory_bytes: self.log_memory as usize,
+            gives_up_commits: false,
         }
     }
 }

@@ -251,7 +251,10 @@ const VARIANTS: &[(&str, Outcome)] = &[
     ("snap-first-closed-corrupt", SameRefusal),
     ("snap-gap-after-snapshot", SameRefusal),
     ("snap-last-closed-corrupt", Same { last: 448 }),
-    ("snap-last-closed-trailing-zeros", Same { last: 448 }),
+    (
+        "snap-last-closed-trailing-zeros",
+        Better { last: 451, why: "a sole voter keeps the entries before the damage" },
+    ),
     ("snap-meta-bad-crc", SameRefusal),
     ("snap-meta-missing", Keeps { last: 451, moved: "snapshot-1-448-2902600" }),
     (
@@ -300,7 +303,8 @@ fn damaged_directories_do_as_in_c_or_better() {
                 assert!(dir.path().join("removed-1").join(moved).exists(), "{name}: files");
             }
             (Better { last, why }, Ok(loaded)) => {
-                assert_eq!(observed["start_ok"], false, "{name}: {why}");
+                let has_less = observed["last_index_after"].as_u64().is_some_and(|in_c| in_c < *last);
+                assert!(observed["start_ok"] == false || has_less, "{name}: {why}");
                 assert_eq!(loaded.next_index().0 - 1, *last, "{name}: last index");
             }
             (SameRefusal, Err(error)) => {

@@ -220,6 +220,7 @@ fn options(position: usize) -> RaftOptions {
         snapshot_trailing: config::SNAPSHOT_TRAILING,
         trailing_strategy: TrailingStrategy::Static,
         log_memory_bytes: config::LOG_MEMORY_BYTES,
+        gives_up_commits: false,
     }
 }
 

@@ -194,6 +194,11 @@ fn print_verdict(directory: &Path, found: &DirectoryInspection, identity: &Direc
                 );
             }
         }
+        Ok(DirectoryContents { sole_voter_refusal: Some(error), last_index, configuration, .. }) => {
+            println!("DAMAGED. A start would refuse, unless other servers have a leader: {}", reason(error));
+            println!("A program that uses the C API would start, with the log up to index {last_index}.");
+            print_repair(directory, identity, configuration.as_ref().map(|(_, servers)| servers));
+        }
         Ok(contents) => print_loss(directory, contents, identity),
         Err(error) => {
             println!("DAMAGED. A start would refuse, unless other servers have a leader: {}", reason(error));

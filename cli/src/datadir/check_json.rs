@@ -108,7 +108,8 @@ impl<'a> CheckReport<'a> {
         found: &'a DirectoryInspection,
         identity: &'a DirectoryIdentity,
     ) -> CheckReport<'a> {
-        let error = found.contents.as_ref().err().map(reason).or(identity.refusal().map(str::to_owned));
+        let refusal = found.contents.as_ref().map_or_else(Some, |it| it.sole_voter_refusal.as_ref());
+        let error = refusal.map(reason).or(identity.refusal().map(str::to_owned));
         let result = match &found.contents {
             _ if error.is_some() => "refused",
             Ok(contents) if contents.is_lossy() => "lossy",

@@ -227,6 +227,7 @@ impl Scene {
         let options = RaftOptions {
             address: "s1".into(),
             log_memory_bytes: 1 << 20,
+            gives_up_commits: false,
             snapshot_threshold: 3,
             snapshot_log_bytes: 1 << 30..=1 << 30,
             snapshot_trailing: 1000,

@@ -300,6 +300,11 @@ impl Facts<'_> {
                 format!("{} knows of a change of the members that the logs have lost", self.name(id)),
                 "Start all servers, because the real voters may have a leader. If none appears",
             ),
+            // `dqlite status` recognises this reason by the words "which no log has any more".
+            RollCallObstacle::CommitMissing(id, index) => (
+                format!("{} has lost the committed entry {index}, which no log has any more", self.name(id)),
+                "To continue without the lost writes",
+            ),
             RollCallObstacle::LogsDiffer(id) => (
                 format!("{} has other entries than this server, which may be committed", self.name(id)),
                 "To continue with one of the logs",

@@ -124,5 +124,6 @@ pub fn core_options() -> RaftOptions {
         snapshot_trailing: 0,
         trailing_strategy: TrailingStrategy::Static,
         log_memory_bytes: LOG_MEMORY_BYTES,
+        gives_up_commits: false,
     }
 }

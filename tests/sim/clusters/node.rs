@@ -95,6 +95,7 @@ impl Node {
             snapshot_trailing: 0,
             trailing_strategy: TrailingStrategy::Static,
             log_memory_bytes: 1 << 30,
+            gives_up_commits: false,
         };
         let start = Start {
             term: volume.term,

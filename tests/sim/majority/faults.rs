@@ -20,6 +20,7 @@ impl MajorityWorld {
             7..=8 => self.split(),
             9..=11 => self.cut_off_the_leader(),
             12..=13 => self.crash(node),
+            14 if !self.oracle.gives_up_commits && self.random.permille(300) => self.move_to_new_disks(),
             14..=16 => self.take_backups(),
             17 => self.lose_data(node, self.servers[node].disk.last().saturating_sub(3)),
             18 => self.lose_the_newest_term(),
@@ -97,6 +98,18 @@ impl MajorityWorld {
         server.restarts_at = self.now + self.random.one_of(&[1, ELECTION_MS, 3 * ELECTION_MS]);
         self.note(|| format!("server {} crashes", node + 1));
         self.oracle.note_survivors(&self.servers);
+    }
+
+    /// Restarts some servers on complete copies of their directories, which gives them amnesia.
+    fn move_to_new_disks(&mut self) {
+        let permille = self.random.one_of(&[300, 1000]);
+        for node in 0..self.servers.len() {
+            if self.random.permille(permille) {
+                self.crash(node);
+                self.servers[node].disk.has_amnesia = true;
+                self.note(|| format!("server {} is moved to a new disk", node + 1));
+            }
+        }
     }
 
     fn take_backups(&mut self) {

@@ -3,7 +3,8 @@
 //! The main simulator lets only a minority lose data, because its checker demands that no commit is ever
 //! lost. This simulator has the weaker promises of a roll call, which `oracle` states. Its servers run the
 //! Raft core alone. Meanwhile an administrator changes their roles, the network is partitioned, and any
-//! number of servers lose the ends of their logs, their whole logs, or their votes.
+//! number of servers lose the ends of their logs, their whole logs, or their votes. Others are moved to new
+//! disks. With an odd seed the servers have the defaults of the C API, and otherwise our own.
 //!
 //! `SIM_MAJORITY_RUNS=1000` runs that many seeds, beginning with `SEED`. `SIM_MAJORITY_SEED=7`
 //! traces one seed, and `SIM_MAJORITY_SECONDS` sets how long faults occur in each run.
@@ -21,13 +22,14 @@ const SECONDS: u64 = 8;
 /// Number of runs from which each of the [`EXPECTED`] events must have occurred.
 const RUNS_FOR_COVERAGE: u64 = 2000;
 /// Events without which the seeds would prove little.
-const EXPECTED: [&str; 7] = [
+const EXPECTED: [&str; 8] = [
     "verdict",
     "commits lost",
     "change of voters lost",
     "waits for a silent server",
     "waits because a non-voter is ahead",
     "waits because of a later configuration",
+    "waits because a commit is missing",
     "waits because logs differ",
 ];
 
@@ -76,7 +78,7 @@ fn no_seed_breaks_a_promise_of_the_roll_call() {
 
 /// Defects that have an effect only if a majority loses data.
 #[cfg(feature = "planted-bugs")]
-pub const DEFECTS: [dqlite::internals::raft::RaftDefect; 8] = {
+pub const DEFECTS: [dqlite::internals::raft::RaftDefect; 11] = {
     use dqlite::internals::raft::RaftDefect::*;
     [
         RollCallSkipsStandbys,
@@ -84,6 +86,9 @@ pub const DEFECTS: [dqlite::internals::raft::RaftDefect; 8] = {
         RollCallIgnoresLongerLog,
         RollCallIgnoresLaterConfiguration,
         RollCallIgnoresForks,
+        RollCallIgnoresLostCommits,
+        RollCallIgnoresTermOfLostCommit,
+        ElectionEndsAmnesia,
         VerdictAllowsAnyCandidate,
         VerdictKeepsTerm,
         VerdictWithoutAlarm,

@@ -3,9 +3,11 @@
 //! 1. **There is never a second leader.** A term has at most one leader, and all leaders commit one history.
 //! 2. **Whatever a voter or stand-by still has survives.** A new leader may lack a committed entry only if
 //!    all of them were without that entry at some moment.
-//! 3. **Every loss raises the alarm.** When such a leader is elected, some server has warned. A server that
-//!    knows the position of a discarded commit warns too, and no leader causes a warning without a loss.
+//! 3. **No commit is given up that a voter has recorded.** With the defaults of the C API, every loss raises
+//!    the alarm instead: when such a leader is elected, some server has warned. In both cases, a server that
+//!    knows the position of a discarded commit warns, and no leader causes a warning without a loss.
 //! 4. **The cluster waits only for a reason**, and then some server names an obstacle.
+//! 5. **A leader keeps its amnesia until its first entry is stored**, because a full disk may drop the entry.
 
 use super::server::MajorityServer;
 use crate::check::value_of_command;
@@ -16,6 +18,8 @@ use std::collections::BTreeMap;
 type Checked = Result<(), String>;
 
 pub struct Oracle {
+    /// Whether the servers have the defaults of the C API.
+    pub gives_up_commits: bool,
     leaders: BTreeMap<Term, usize>,
     /// The committed history, from index 1 on, without the entries that a leader has discarded.
     history: Vec<Entry>,
@@ -32,8 +36,9 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    pub fn new(bootstrap: Vec<Entry>) -> Oracle {
+    pub fn new(bootstrap: Vec<Entry>, gives_up_commits: bool) -> Oracle {
         Oracle {
+            gives_up_commits,
             leaders: BTreeMap::new(),
             history: bootstrap,
             last_commit_term: Term(0),
@@ -79,7 +84,11 @@ impl Oracle {
         if length < self.surviving.unwrap_or(self.history.len()) {
             return Err(format!("leader {} lacks entry {}, which a server still has", node + 1, length + 1));
         }
-        if length < self.history.len() && !self.has_warned && !servers.iter().any(|it| it.has_alarm) {
+        if let Some(index) = self.recorded_after(length, servers).filter(|_| !self.gives_up_commits) {
+            return Err(format!("leader {} lacks entry {index}, whose commit is recorded", node + 1));
+        }
+        let has_alarm = self.has_warned || servers.iter().any(|it| it.has_alarm);
+        if length < self.history.len() && !has_alarm && self.gives_up_commits {
             return Err(format!("leader {} discards entry {} without an alarm", node + 1, length + 1));
         }
         self.discarded.extend((length + 1..).zip(self.history.drain(length..)));
@@ -97,6 +106,16 @@ impl Oracle {
         }
         self.surviving = self.surviving.filter(|surviving| *surviving < self.history.len());
         Ok(())
+    }
+
+    /// Returns the index of a commit after the first `length` entries that a voter knows to have lost.
+    fn recorded_after(&self, length: usize, servers: &[MajorityServer]) -> Option<usize> {
+        let configuration = newest_configuration(&self.history);
+        let recorded = configuration.voters().filter_map(|voter| servers[node_of(voter.id)].lost_commit());
+        let mut lacking = recorded.filter(|(index, _)| *index > length);
+        let found =
+            lacking.find(|(index, term)| self.history.get(index - 1).is_some_and(|it| it.term == *term));
+        found.map(|(index, _)| index)
     }
 
     /// Checks an entry that a server regards as committed.
@@ -144,6 +163,15 @@ impl Oracle {
         Ok(())
     }
 
+    /// Checks that a leader whose amnesia ends has an entry of its own term on its disk.
+    pub fn check_leaders_mark(node: usize, server: &MajorityServer) -> Checked {
+        let Some(raft) = server.raft.as_ref().filter(|_| server.leads()) else { return Ok(()) };
+        if server.disk.last_term() < raft.status().term {
+            return Err(format!("leader {} ends its amnesia before its first entry is stored", node + 1));
+        }
+        Ok(())
+    }
+
     /// Checks a cluster that commits nothing although all of its servers run and reach each other.
     pub fn check_wait(&self, servers: &[MajorityServer]) -> Checked {
         let logs: Vec<Vec<Entry>> = servers.iter().map(MajorityServer::stored_log).collect();
@@ -167,7 +195,12 @@ impl Oracle {
         let is_covered = |(server, log): (&MajorityServer, &Vec<Entry>)| {
             let saved = &server.disk.recorded_commits.configuration;
             let entry = logs[best].get((saved.index.0 as usize).saturating_sub(1));
-            logs[best].starts_with(log) && entry.is_some_and(|it| it.payload == saved.configuration.encode())
+            let has_commit = |(index, term): (usize, Term)| {
+                self.gives_up_commits || logs[best].get(index - 1).is_some_and(|it| it.term == term)
+            };
+            logs[best].starts_with(log)
+                && server.lost_commit().is_none_or(has_commit)
+                && entry.is_some_and(|it| it.payload == saved.configuration.encode())
         };
         if configuration.is_voter(id_of(best)) && servers.iter().zip(&logs).all(is_covered) {
             return Err(format!("no leader, although voter {} has everything that is left", best + 1));

@@ -34,6 +34,12 @@ impl MajorityServer {
         self.raft.as_ref().is_some_and(|raft| raft.status().state == ServerState::Leader)
     }
 
+    /// Returns the index and the term of the commit that the server knows to have lost.
+    pub fn lost_commit(&self) -> Option<(usize, Term)> {
+        let (index, term) = self.disk.recorded_commits.lost_commit.filter(|_| self.disk.has_amnesia)?;
+        Some((index.0 as usize, term))
+    }
+
     /// Returns all entries on the disk from index 1 on, including those in the snapshot.
     pub fn stored_log(&self) -> Vec<Entry> {
         let mut log = self.disk.snapshot.as_ref().map_or(Vec::new(), |(_, entries)| entries.clone());

@@ -92,7 +92,7 @@ impl MajorityWorld {
             change_permille: random.one_of(&[0, 1, 5, 30]),
             fault_permille: random.one_of(&[4, 10, 25]),
             leader_cut_off_permille: random.one_of(&[0, 0, 600]),
-            oracle: Oracle::new(bootstrap),
+            oracle: Oracle::new(bootstrap, seed % 2 == 1),
             defect,
             summary: MajoritySummary::default(),
             failure: None,
@@ -176,6 +176,7 @@ impl MajorityWorld {
             snapshot_trailing: 4,
             trailing_strategy: TrailingStrategy::Static,
             log_memory_bytes: usize::MAX / 2,
+            gives_up_commits: self.oracle.gives_up_commits,
         };
         #[cfg_attr(not(feature = "planted-bugs"), allow(unused_mut))]
         let mut raft = Raft::new(options, self.random.draw());
@@ -278,7 +279,8 @@ impl MajorityWorld {
                 self.oracle.alarm_raised(node, is_from_leader)
             }
             Output::PersistAmnesia { has_amnesia: false, .. } => {
-                self.oracle.amnesia_ended(node, &self.servers)
+                let verdict = self.oracle.amnesia_ended(node, &self.servers);
+                verdict.and(Oracle::check_leaders_mark(node, &self.servers[node]))
             }
             _ => Ok(()),
         };
@@ -296,6 +298,10 @@ impl MajorityWorld {
                 server.disk.push(DiskRequest::Vote { term, voted_for, seq });
             }
             Output::PersistAmnesia { has_amnesia, seq } => {
+                // The file of a new amnesia is empty.
+                if has_amnesia && !server.disk.has_amnesia {
+                    server.disk.recorded_commits.lost_commit = None;
+                }
                 server.disk.push(DiskRequest::Amnesia { has_amnesia, seq });
             }
             Output::Append { first_index: first, entries, seq } => {
@@ -390,6 +396,7 @@ fn name_of(obstacle: RollCallObstacle) -> &'static str {
         RollCallObstacle::Silent(_) => "waits for a silent server",
         RollCallObstacle::NonVoterAhead(_) => "waits because a non-voter is ahead",
         RollCallObstacle::LaterConfiguration(_) => "waits because of a later configuration",
+        RollCallObstacle::CommitMissing(..) => "waits because a commit is missing",
         RollCallObstacle::LogsDiffer(_) => "waits because logs differ",
     }
 }

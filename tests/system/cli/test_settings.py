@@ -27,9 +27,9 @@ def test_snapshots_and_threads(serve):
 
 
 def test_without_auto_recovery_a_damaged_log_ends_the_start(serve, dqlite):
-    cluster = serve(1)
+    cluster = serve(3)
     cluster.exec("CREATE TABLE t (a)")
-    (node,) = cluster.members
+    node = cluster.members[2]
     node.stop()
     last = max(node.directory.glob("0*-0*"))
     content = last.read_bytes()

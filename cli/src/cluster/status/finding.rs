@@ -49,6 +49,7 @@ finding_codes! {
     SeveralClusters = "several_clusters", Problem;
     NoLeader = "no_leader", Problem;
     MajorityLost = "majority_lost", Problem;
+    CommitsMissing = "commits_missing", Problem;
     Unreachable = "unreachable", Problem;
     OtherCluster = "other_cluster", Problem;
     LeftOut = "left_out", Problem;

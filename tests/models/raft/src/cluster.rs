@@ -6,7 +6,7 @@
 //! time. So the search covers all losses, delays, partitions and pauses.
 
 use crate::history::{History, Violation, check_majority};
-use crate::raft::{RaftDefect, Time};
+use crate::raft::{RaftDefect, RollCallObstacle, Time};
 use crate::scenarios::Scenario;
 use crate::server::{Event, IDS, Id, Server, Settings};
 use crate::tables::{Number, Stimulus, Tables};
@@ -126,13 +126,15 @@ impl Cluster {
             }
             Event::Pause(duration_ms) => state.now_ms += duration_ms,
             Event::Read => state.history.begin_read(),
-            Event::Restart | Event::Wipe | Event::LoseEnd | Event::LoseLog => state.history.end_process(id),
+            Event::Restart | Event::Move | Event::Wipe | Event::LoseEnd | Event::LoseLog => {
+                state.history.end_process(id);
+            }
             Event::Force(voters) => return self.recover(tables, state, voters),
             _ => {}
         }
         self.step(tables, state, id, Stimulus::Event(event));
         if matches!(event, Event::LoseEnd | Event::LoseLog) {
-            // A commit is promised as long as any server has it.
+            // A commit is promised as long as any server has it or, with our own defaults, has recorded it.
             let committed = &mut state.history.committed;
             let kept = |number: Number| {
                 committed
@@ -141,7 +143,12 @@ impl Cluster {
                     .take_while(|((entry, _), own)| entry == *own)
                     .count()
             };
-            committed.truncate(state.servers.map(kept).into_iter().max().unwrap_or(0));
+            let recorded = |number: Number| match tables.server(number).server.disk.lost_commit {
+                Some((index, _)) if !self.settings.gives_up_commits => index.0 as usize,
+                _ => 0,
+            };
+            let promised = state.servers.map(|number| kept(number).max(recorded(number)));
+            committed.truncate(promised.into_iter().max().unwrap_or(0));
         }
     }
 
@@ -189,11 +196,16 @@ impl Cluster {
     }
 
     /// Whether all events have happened, and a server of the scenario's choice leads and has committed its
-    /// whole log, while no server has amnesia.
+    /// whole log, while no server has amnesia. In a scenario that waits, that server must say why instead.
     fn is_goal(&self, state: &State) -> bool {
         let tables = self.tables();
         let last = tables.server(state.server(self.scenario.last_leader));
-        state.happened.count_ones() as usize == self.scenario.events.len()
+        let is_over = state.happened.count_ones() as usize == self.scenario.events.len();
+        if self.scenario.waits {
+            let obstacle = last.server.core.roll_call_obstacle();
+            return is_over && matches!(obstacle, Some(RollCallObstacle::CommitMissing(..)));
+        }
+        is_over
             && last.leads.is_some_and(|term| state.history.leaders.last().is_some_and(|it| it.0 == term))
             && last.commit_index == last.log.len()
             && state.servers.iter().all(|number| !tables.server(*number).server.core.has_amnesia())

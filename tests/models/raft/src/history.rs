@@ -18,7 +18,7 @@ pub enum Violation {
     StaleRead,
     /// Another server or process has committed during a read lease.
     CommitDuringReadLease,
-    /// The core has panicked, refused an input, or reported lost commits.
+    /// The core has panicked, refused an input, reported lost commits, or ended its amnesia too early.
     Complaint,
 }
 

@@ -19,12 +19,19 @@ pub struct Scenario {
     pub events: &'static [(Id, Event)],
     /// Server that can lead after all events. The search must reach such a state.
     pub last_leader: Id,
+    /// Whether `last_leader` must instead report that the cluster waits for an operator.
+    pub waits: bool,
     /// Planted defects that must break a promise.
     pub finds: &'static [RaftDefect],
 }
 
-const USUAL: Settings =
-    Settings { quick_timeout_ms: None, slow_disk: None, short_promise: None, defect: None };
+const USUAL: Settings = Settings {
+    quick_timeout_ms: None,
+    slow_disk: None,
+    short_promise: None,
+    gives_up_commits: false,
+    defect: None,
+};
 /// Server 1 is elected, and all have its first entry.
 const ELECTED: Act = (1, Timer, None);
 const LED: Scenario = Scenario {
@@ -35,6 +42,7 @@ const LED: Scenario = Scenario {
     prologue: &[ELECTED],
     events: &[],
     last_leader: 3,
+    waits: false,
     finds: &[],
 };
 
@@ -47,6 +55,7 @@ const UNHEARD: Act = (1, Timer, Some(3));
 /// The next messages get a new stamp.
 const LATER: Act = (1, Pause(1), None);
 const SHORT_PROMISE: Settings = Settings { short_promise: Some(2), ..USUAL };
+const C_API: Settings = Settings { gives_up_commits: true, ..USUAL };
 const SLOW_FOLLOWER: Settings = Settings { slow_disk: Some(2), ..USUAL };
 
 pub static SCENARIOS: &[Scenario] = &[
@@ -251,6 +260,7 @@ pub static SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "all-put-back",
+        settings: C_API,
         prologue: &[
             ELECTED,
             (1, Write, None),
@@ -267,6 +277,7 @@ pub static SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "stale-survivor",
+        settings: C_API,
         prologue: &[
             ELECTED,
             WRITTEN,
@@ -280,6 +291,72 @@ pub static SCENARIOS: &[Scenario] = &[
         events: &[(3, Timer), (1, Timer)],
         last_leader: 1,
         finds: &[AmnesiacVotes],
+        ..LED
+    },
+    Scenario {
+        name: "lost-commit",
+        prologue: &[ELECTED, WRITTEN, (1, LoseEnd, None), (2, LoseEnd, None), (1, Timer, None)],
+        events: &[(1, Timer), (1, Timer), (3, Timer)],
+        last_leader: 1,
+        waits: true,
+        finds: &[RollCallIgnoresLostCommits],
+        ..LED
+    },
+    Scenario {
+        name: "lost-commit-after-demotion",
+        prologue: &[
+            ELECTED,
+            (1, Demote(3), None),
+            WRITTEN,
+            (1, LoseEnd, None),
+            (2, LoseEnd, None),
+            (1, Timer, None),
+        ],
+        events: &[(1, Timer), (1, Timer), (2, Timer)],
+        last_leader: 1,
+        waits: true,
+        finds: &[RollCallIgnoresLostCommits],
+        ..LED
+    },
+    // Server 1 loses the demotion of server 3, but server 2 still has it.
+    Scenario {
+        name: "lost-demotion",
+        prologue: &[
+            ELECTED,
+            (1, Demote(3), Some(3)),
+            (1, Write, Some(2)),
+            (1, LoseEnd, None),
+            (1, LoseEnd, None),
+            (3, LoseLog, None),
+            (2, Timer, None),
+        ],
+        events: &[(2, Timer), (2, Timer), (2, Timer)],
+        last_leader: 2,
+        ..LED
+    },
+    // Moves to new disks, which raise no alarm.
+    Scenario {
+        name: "all-moved",
+        prologue: &[
+            ELECTED,
+            WRITTEN,
+            (1, Move, None),
+            (2, Move, None),
+            (3, Move, None),
+            (1, Timer, None),
+            (1, Timer, None),
+        ],
+        events: &[(1, Timer), (1, Timer), (2, Restart)],
+        last_leader: 1,
+        finds: &[ElectionEndsAmnesia],
+        ..LED
+    },
+    Scenario {
+        name: "moved-after-demotion",
+        prologue: &[ELECTED, (1, Demote(3), Some(3)), (2, Restart, None), (1, Move, None), (1, Timer, None)],
+        events: &[(1, Timer), (1, Timer), (3, Timer)],
+        last_leader: 1,
+        finds: &[ElectionEndsAmnesia],
         ..LED
     },
     // Forced configurations.

@@ -26,6 +26,8 @@ pub struct Settings {
     pub slow_disk: Option<Id>,
     /// Server whose election timeout is so short after a restart that it promises a third of the usual lease.
     pub short_promise: Option<Id>,
+    /// Whether the servers have the defaults of the C API.
+    pub gives_up_commits: bool,
     pub defect: Option<RaftDefect>,
 }
 
@@ -47,6 +49,8 @@ pub enum Event {
     Disconnect,
     /// Restart without the writes that were not durable.
     Restart,
+    /// Restart on a complete copy of its directory, which gives it amnesia.
+    Move,
     /// Restart with an empty directory.
     Wipe,
     /// Restart without the last entry of its log, as after the healing of a damaged directory.
@@ -63,7 +67,7 @@ pub struct Disk {
     voted_for: Option<ServerId>,
     pub log: Vec<Entry>,
     has_amnesia: bool,
-    lost_commit: Option<(Index, Term)>,
+    pub lost_commit: Option<(Index, Term)>,
     has_lease_mark: bool,
     /// Whether it has ever lost entries. Only the checks know that.
     pub was_damaged: bool,
@@ -122,6 +126,7 @@ fn options(id: Id, settings: Settings, starts: u64) -> RaftOptions {
         snapshot_trailing: 1000,
         trailing_strategy: TrailingStrategy::Static,
         log_memory_bytes: 1 << 20,
+        gives_up_commits: settings.gives_up_commits,
     }
 }
 
@@ -171,7 +176,7 @@ impl Server {
             Event::TransferTo(_) | Event::Demote(_) | Event::Contact(_) => leads,
             Event::Disconnect => status.leader.is_some() && !leads,
             Event::LoseEnd | Event::LoseLog => self.disk.log.len() > 1,
-            Event::Pause(_) | Event::Restart | Event::Wipe | Event::Force(_) => true,
+            Event::Pause(_) | Event::Restart | Event::Move | Event::Wipe | Event::Force(_) => true,
         }
     }
 }
@@ -208,6 +213,10 @@ impl Step {
                 self.input(Input::ConnectionLost { leader });
             }
             Event::Restart => self.start(false),
+            Event::Move => {
+                disk.has_amnesia = true;
+                self.start(false);
+            }
             Event::Wipe => {
                 *disk = Disk { was_damaged: true, ..Disk::default() };
                 self.start(false);
@@ -303,6 +312,23 @@ impl Step {
         }
     }
 
+    /// Complains of an alarm on a server that has lost nothing, and of a leader that ends its amnesia before
+    /// its first entry is durable.
+    fn check_amnesia(&mut self, output: &Output) {
+        let Server { core, disk, .. } = &self.server;
+        let status = core.status();
+        let is_wrong = match output {
+            Output::CommitsMayBeLost => !disk.was_damaged,
+            Output::PersistAmnesia { has_amnesia: false, .. } => {
+                status.state == ServerState::Leader && disk.log.iter().all(|entry| entry.term < status.term)
+            }
+            _ => false,
+        };
+        if is_wrong {
+            self.effects.complaint = Some(format!("{output:?}"));
+        }
+    }
+
     /// Passes an input to the core and carries out the outputs.
     fn input(&mut self, input: Input) {
         let mut outputs = Vec::new();
@@ -312,6 +338,7 @@ impl Step {
         let mut committed = None;
         for output in outputs {
             self.note_repetition(&output);
+            self.check_amnesia(&output);
             match output {
                 Output::PersistVote { .. }
                 | Output::PersistAmnesia { .. }

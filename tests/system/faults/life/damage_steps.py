@@ -14,7 +14,7 @@ from damage import KINDS, WAYS, Damage
 from full_disk import fill
 from machine import CLOSED, PAGE_CACHE, PAGE_INDEX, POSITION_DELAY_S, SNAPSHOT, dqlite, numbers
 from steps import ENDS, LARGE, write_small
-from world import SAYS_LOSS
+from world import SAYS_LOSS, SAYS_SOLE_LOSS
 
 from cluster import SPARE, VOTER, C, Client, Refused, wait_for
 
@@ -52,6 +52,9 @@ def damage_at_rest(world, machine, source):
 def start_as_predicted(machine, can_heal, **environment):
     """Starts a node that may be damaged. Returns whether it runs."""
     report = machine.check()
+    # The report says that a host of the C API starts nevertheless.
+    if SAYS_SOLE_LOSS in (report["error"] or "") and not machine.profile.is_served:
+        report["result"] = "lossy"
     before = machine.inventory()
     machine.launch(**environment)
     has_started = machine.has_started()
@@ -119,18 +122,23 @@ def repair(world, damage):
     return True
 
 
-def damage_sole_node(world, source):
-    """The only node serves everything, says what it has lost, or refuses and keeps all for a repair."""
+def damage_sole_node(world, source, damage_it=damage_at_rest):
+    """The only node serves everything, or refuses and keeps all for a repair.
+
+    Under the C API it may also start, and say what it has lost.
+    """
     [machine] = world.machines
     markers = world.markers()
     how = source.choice(ENDS)
     if how == "kill":
         time.sleep(POSITION_DELAY_S)
     machine.end(how, world.last_write_at)
-    damage = damage_at_rest(world, machine, source)
+    damage = damage_it(world, machine, source)
     if not damage.name:
         return machine.start()
     if start_as_predicted(machine, False):
+        gives_up = world.profile.is_served and SAYS_LOSS in machine.said() and wait_until_led(world)
+        assert not gives_up, f"the only voter gives up commits by itself: {machine.said()}"
         # Nothing tells the end of a log that was lost together with the newest position.
         if damage.holds_last_copy and (SAYS_LOSS in machine.said() or not machine.knows_end):
             world.history.excuse()

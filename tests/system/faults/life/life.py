@@ -8,6 +8,7 @@ in which half of the steps are from condition_steps.py), "short" (a few fixed li
 mix what users and operators do with accidents. The rules are:
 
 * A node that serves has every acknowledged commit, or has said what it lost. `check` predicts a start.
+* Only an operator or a host of the C API gives up a commit that a node has recorded (losses.py).
 * No start or command deletes the only copy of a commit, and `repair` keeps all that is intact.
 * Once the faults end, a cluster with an intact majority serves again without a person.
 * Recovery: a healthy majority commits and replaces failed voters in time, and nodes restart (recovery.py).

@@ -9,6 +9,7 @@ import backup_steps  # noqa: F401
 import condition_steps
 import damage_steps
 import deployment_steps  # noqa: F401
+import loss_steps  # noqa: F401
 import page_cache_steps  # noqa: F401
 import placement_steps
 import steps  # noqa: F401

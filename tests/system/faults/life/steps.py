@@ -11,6 +11,7 @@ import truth
 from catalogue import has_followers, is_bare, is_bare_with_followers, require, step
 from commits import DATABASES
 from full_disk import fill
+from losses import start_with_earlier_logs
 from machine import CLOSED, POSITION_DELAY_S, dqlite
 from world import SAYS_LOSS, SMALL_DISK_MB
 
@@ -186,7 +187,8 @@ def change_members(world, source):
 def put_back_all(world, source):
     """An operator gives all nodes an earlier state, from which C serves.
 
-    The copies may lack extended attributes, and may have only the files of C.
+    The copies may lack extended attributes, and may have only the files of C. The remaining files then show
+    `dqlite serve` that commits are missing, so the operator must repair or recover.
     """
     copy = ["cp", source.choice(["-a", "-r"])]
     keeps_small_files = source.random() < 0.5
@@ -212,8 +214,7 @@ def put_back_all(world, source):
             subprocess.run([*copy, *names, machine.directory], cwd=copies[machine], check=True)
             shutil.rmtree(copies[machine])
             machine.sync()
-        for machine in world.machines:
-            machine.start()
+        start_with_earlier_logs(world, recover_by_command)
         world.history.go_back(length)
         world.verify()
     world.await_votes()

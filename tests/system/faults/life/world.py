@@ -23,6 +23,7 @@ DISK_MB = 400
 SMALL_DISK_MB, LARGER_DISK_MB = 80, 150
 SCRUB_PERIOD_MS = 600
 SAYS_LOSS = "acknowledged writes may be lost"
+SAYS_SOLE_LOSS = "the only voter has lost committed entries"
 SAYS_ONE_ZONE = "holds the quorum"
 ERROR, NO_DATABASE, FULL, LEADERSHIP_LOST = 1, 12, 13, 10506
 

@@ -195,6 +195,11 @@ fn a_cluster_without_a_leader_has_a_reason() {
     ] {
         assert!(lost.starts_with("majority_lost") && lost.contains("damaged (s:0, s:1)"), "{lost}");
     }
+    let missing = first(|s, id| {
+        s.nodes[id].status.amnesia = Some(true);
+        s.nodes[id].status.waits_for = Some("has lost entry 7, which no log has any more".into());
+    });
+    assert!(missing.starts_with("commits_missing") && missing.contains(" recover`"), "{missing}");
     assert_findings(&[("", |s| silence(s, 1, NoAnswer::WaitsForCluster), "unreachable@s:1")]);
 }
 

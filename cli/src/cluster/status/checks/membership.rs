@@ -35,7 +35,7 @@ pub fn several_clusters(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>)
 
 /// Reports a missing leader with its likely cause.
 pub fn leader(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) {
-    if let Some(finding) = lost_majority(snapshot) {
+    if let Some(finding) = missing_commits(snapshot).or_else(|| lost_majority(snapshot)) {
         return findings.push(finding);
     }
     if snapshot.leader().is_some() {
@@ -59,6 +59,26 @@ pub fn leader(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) {
             .into()
     };
     findings.push(Finding::new(FindingCode::NoLeader, text));
+}
+
+/// Returns a finding if the voters elect no leader, because their roll call has shown that commits are lost.
+fn missing_commits(snapshot: &ClusterSnapshot) -> Option<Finding> {
+    let says_so = |member: &SurveyedMember| {
+        let reason = snapshot.status_of(member).and_then(|status| status.waits_for.as_deref());
+        reason.is_some_and(|reason| reason.contains("which no log has any more"))
+    };
+    if snapshot.leader().is_some() || !snapshot.survey.members.iter().any(says_so) {
+        return None;
+    }
+    let program = program_name();
+    let text = format!(
+        "Acknowledged writes are missing: most voters have lost entries, and no server has all that were \
+         committed. The cluster elects no leader, and waiting does not help. To continue without those \
+         writes, stop all servers, and run `{program} recover` with the directories of all servers. If a \
+         backup is newer, restore it instead. See \"Most voters have lost entries\" in \
+         docs/reference/cluster.md."
+    );
+    Some(Finding::new(FindingCode::CommitsMissing, text))
 }
 
 /// Returns a finding if so many voters have new or damaged data directories that the other voters are not a
