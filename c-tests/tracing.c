@@ -78,7 +78,7 @@ static void log_lines_can_be_turned_on_and_off(void)
 /* Numbers of the lines that the log function has got. The function waits for the gate. */
 struct lines {
     pthread_mutex_t gate;
-    int all, debug, started, connected, with_sql, dropped, nested_result;
+    int all, debug, started, connected, with_sql, with_value, dropped, nested_result;
 };
 
 static void count_line(void *arg, int level, const char *target, const char *message, const char *const *fields)
@@ -91,13 +91,15 @@ static void count_line(void *arg, int level, const char *target, const char *mes
     lines->started += level == DQLITE_LOG_INFO && strstr(message, "can connect to") != NULL;
     lines->connected += strcmp(message, "a client has connected") == 0;
     lines->dropped += strstr(message, "lines were dropped") != NULL;
-    for (; *fields != NULL; fields += 2)
-        lines->with_sql += strcmp(fields[0], "sql") == 0 && strstr(fields[1], "secret") != NULL;
+    for (; *fields != NULL; fields += 2) {
+        lines->with_sql += strcmp(fields[0], "sql") == 0 && strcmp(fields[1], "SELECT ? WHERE ?") == 0;
+        lines->with_value += strstr(fields[1], "secret") != NULL;
+    }
     lines->nested_result = dqlite_set_log_func(0, NULL, NULL);
 }
 
 /* Runs a node and a client while the log function is blocked. */
-static void log_requests(struct lines *lines, int level, bool show_sql, int requests)
+static void log_requests(struct lines *lines, int level, int requests)
 {
     dqlite_node *node;
     dqlite_client *db;
@@ -106,7 +108,7 @@ static void log_requests(struct lines *lines, int level, bool show_sql, int requ
     pthread_mutex_lock(&lines->gate);
     CHECK(dqlite_set_log_func(level, count_line, lines), DQLITE_OK);
     node = start_node(directory("function"), address);
-    CHECK(dqlite_node_set_slow_requests(node, 0, show_sql), DQLITE_OK);
+    CHECK(dqlite_node_set_slow_requests(node, 0), DQLITE_OK);
     CHECK(dqlite_client_open(address, "test", &db), DQLITE_OK);
     while (requests-- > 0)
         CHECK(dqlite_client_exec(db, "SELECT 'secret' WHERE 0"), DQLITE_OK);
@@ -121,12 +123,12 @@ static void a_function_gets_the_log_lines_and_delays_no_node(void)
 {
     struct lines lines;
     CHECK(dqlite_set_log_func(5, count_line, &lines), DQLITE_MISUSE);
-    log_requests(&lines, DQLITE_LOG_INFO, true, 1);
+    log_requests(&lines, DQLITE_LOG_INFO, 1);
     CHECK(lines.started == 1 && lines.debug == 0 && lines.all > 1, 1);
     CHECK(lines.nested_result, DQLITE_MISUSE);
-    log_requests(&lines, DQLITE_LOG_DEBUG, false, 1);
-    CHECK(lines.connected > 0 && lines.with_sql == 0 && lines.dropped == 0, 1);
-    log_requests(&lines, DQLITE_LOG_DEBUG, true, 5000);
+    log_requests(&lines, DQLITE_LOG_DEBUG, 1);
+    CHECK(lines.connected > 0 && lines.with_sql > 0 && lines.with_value == 0 && lines.dropped == 0, 1);
+    log_requests(&lines, DQLITE_LOG_DEBUG, 5000);
     CHECK(lines.with_sql > 0 && lines.with_sql < 5000 && lines.dropped == 1, 1);
 }
 

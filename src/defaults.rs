@@ -21,6 +21,15 @@ pub struct Defaults {
     pub gives_up_commits: bool,
     /// Time for which a write waits for another client's transaction to finish.
     pub busy_timeout_ms: u32,
+    /// Whether a DROP TABLE fails if it would change another table, unless the client has set foreign keys.
+    pub refuses_cascading_drops: bool,
+    /// Whether NULL and the empty text keep their types in BOOLEAN and date columns. In C dqlite's replies,
+    /// NULL looks like false, and an empty date like NULL.
+    pub sends_true_types: bool,
+    /// Whether a request fails if C dqlite's protocol would cut a text at a NUL.
+    pub refuses_cut_texts: bool,
+    /// Whether a statement fails if the request has too few parameters for it. They are NULL otherwise.
+    pub refuses_missing_parameters: bool,
 }
 
 impl Defaults {
@@ -34,6 +43,10 @@ impl Defaults {
         gives_up_commits: false,
         // As in rusqlite. Without it, applications would have to retry every write that meets another.
         busy_timeout_ms: 5000,
+        refuses_cascading_drops: true,
+        sends_true_types: true,
+        refuses_cut_texts: true,
+        refuses_missing_parameters: true,
     };
 
     /// The defaults of the C API.
@@ -44,5 +57,9 @@ impl Defaults {
         standbys: 0,
         gives_up_commits: true,
         busy_timeout_ms: 0,
+        refuses_cascading_drops: false,
+        sends_true_types: false,
+        refuses_cut_texts: false,
+        refuses_missing_parameters: false,
     };
 }

@@ -27,23 +27,13 @@ WRITES = """BEGIN IMMEDIATE;
     COMMIT"""
 
 
-async def commit(db: ConnectionPool, text: str, parameters: list[int]) -> None:
-    """The function of docs/guide/python.md."""
-    async with db.acquire() as connection:
-        try:
-            await connection.execute(text, parameters)
-        except BaseException:
-            await connection.close()
-            raise
-
-
 async def transfer(db: ConnectionPool) -> None:
     account = random.randint(1, ACCOUNTS)
     teller = random.randint(1, TELLERS)
     branch = random.randint(1, BRANCHES)
     amount = random.randint(-AMOUNT_MAX, AMOUNT_MAX)
     updates = [amount, account, amount, teller, amount, branch]
-    await commit(db, WRITES, [*updates, teller, branch, account, amount])
+    await db.execute(WRITES, [*updates, teller, branch, account, amount])
     rows = await db.fetchall("SELECT balance FROM accounts WHERE id = ?", [account])
     assert len(rows) == 1, f"{len(rows)} balances of one account"
 

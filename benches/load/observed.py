@@ -61,7 +61,7 @@ def measure():
     """Returns the results of `dqlite bench` for the plain node and for the watched one."""
     metrics = ADDRESSES.address(0)
     bench = lambda address: running("bench", "-s", address, "--json", "--seconds", SECONDS)
-    with node("--slow-requests", "0", "--hide-sql") as plain, node("--metrics", metrics, LIBDQLITE_TRACE="2") as watched:
+    with node("--slow-requests", "0") as plain, node("--metrics", metrics, LIBDQLITE_TRACE="2") as watched:
         with bench(plain) as first, bench(watched) as second:
             watcher = Work(lambda: watch(watched, metrics, second))
             for waiting, working in itertools.cycle([(first, second), (second, first)]):

@@ -18,6 +18,7 @@ use super::{
     SessionRequest, StagingQueue, Timeouts,
 };
 use crate::config::READS_WAITING_MAX;
+use crate::defaults::Defaults;
 use crate::sqlite::{self, SqliteConnection, VirtualTable};
 use crate::vfs::Vfs;
 use crate::wire::failure;
@@ -37,6 +38,8 @@ pub struct Resources {
     pub disk_space: Arc<DiskSpace>,
     /// The timeouts that apply to sessions.
     pub timeouts: Arc<Timeouts>,
+    /// The defaults of the host application. Some of them decide which SQL requests are refused.
+    pub defaults: Defaults,
     /// The permits by which long statements share the processors.
     pub turns: Turns,
     /// Interrupts statements that should end but are stuck inside SQLite.
@@ -77,6 +80,7 @@ impl Resources {
             leadership,
             disk_space: Arc::default(),
             timeouts,
+            defaults: Defaults::C_DQLITE,
             turns: Turns::default(),
             watchdog: Arc::default(),
             latency: Arc::default(),
@@ -96,6 +100,11 @@ impl Resources {
     /// are idle.
     pub fn with_group(self, group: Arc<ProposalGroup>) -> Resources {
         Resources { group, ..self }
+    }
+
+    /// Replaces the defaults of the C API with those of the host application.
+    pub fn with_defaults(self, defaults: Defaults) -> Resources {
+        Resources { defaults, ..self }
     }
 
     /// Sets the status tables, which SQL connections get when they are opened. Only the first call has an

@@ -252,7 +252,7 @@ pub unsafe extern "C" fn dqlite_client_set_timeout(client: *mut ClientHandle, mi
 ///
 /// - In an open transaction, the statements before the failing one keep their effect.
 /// - A string that has its own BEGIN or COMMIT among other statements runs like a script in the sqlite3
-///   shell.
+///   shell. After an error, a transaction that the string has begun and would have ended is rolled back.
 /// - Some statements do not work inside a transaction, such as "PRAGMA foreign_keys" and VACUUM, and so run
 ///   outside of one. In the middle of a string, such a statement commits the statements before it.
 ///

@@ -329,8 +329,14 @@ impl Comparison<'_> {
         let expected = self.plain.batch(if is_open { &sql } else { &script });
         let has_failed = expected.is_err();
         self.assert_same(seen, expected);
-        if !is_open && !is_script && !self.plain.is_autocommit() {
+        if !is_open && !self.plain.is_autocommit() {
             self.plain.query("ROLLBACK").unwrap();
+            if is_script {
+                // The client has rolled back by itself, so it accepts one ROLLBACK, but no COMMIT.
+                let end = self.draw(&["ROLLBACK", "COMMIT"]);
+                let seen = self.client.batch(&end);
+                self.assert_same(seen.is_ok(), end == "ROLLBACK");
+            }
         }
         self.end_aborted(is_open);
         if !has_failed {

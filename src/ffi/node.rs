@@ -620,21 +620,17 @@ pub unsafe extern "C" fn dqlite_node_set_scrub_period(n: *mut NodeHandle, millis
 /// 1000, and 0 disables the reports.
 ///
 /// A report says how long the request waited for other writers, for SQLite and for the commit. It appears as
-/// a log line and in the table `dqlite_events`, at most once every 10 seconds. If `show_sql` is true, which
-/// is the default, the report and the table `dqlite_statements` contain the first 200 bytes of the SQL text.
+/// a log line and in the table `dqlite_events`, at most once every 10 seconds. It contains the first 200
+/// bytes of the SQL text, with `?` in place of each value.
 ///
 /// May be called in any state and from any thread, and takes effect at each client's next request. Returns
 /// DQLITE_OK.
 ///
 /// Not in C dqlite.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn dqlite_node_set_slow_requests(
-    n: *mut NodeHandle,
-    msecs: c_uint,
-    show_sql: bool,
-) -> c_int {
+pub unsafe extern "C" fn dqlite_node_set_slow_requests(n: *mut NodeHandle, msecs: c_uint) -> c_int {
     // SAFETY: the module's contract for handles.
-    unsafe { set(n, |node| node.set_slow_requests(msecs, show_sql)) }
+    unsafe { set(n, |node| node.set_slow_requests(msecs)) }
 }
 
 /// Makes the node serve HTTP on `address` while it runs. `address` is a numeric IP address with a port. The

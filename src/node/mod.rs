@@ -614,12 +614,9 @@ impl RawNode {
     }
 
     /// Sets the duration in milliseconds above which a request is reported as slow. 0 disables the reports.
-    ///
-    /// `shows_sql` sets whether operators see the SQL text of requests, both in these reports and in the
-    /// table `dqlite_statements`. Can be called at any time.
-    pub fn set_slow_requests(&self, threshold_ms: u32, shows_sql: bool) -> Result<(), Error> {
+    /// Can be called at any time.
+    pub fn set_slow_requests(&self, threshold_ms: u32) -> Result<(), Error> {
         self.timeouts.set_slow_ms(threshold_ms);
-        self.timeouts.set_hides_sql(!shows_sql);
         Ok(())
     }
 

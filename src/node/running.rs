@@ -127,7 +127,7 @@ impl NodeThreads {
         let (requests, requests_in) = mpsc::unbounded_channel();
         let resources =
             Resources::new(node.vfs.clone(), node.leadership.clone(), node.timeouts.clone(), requests);
-        let resources = Arc::new(resources.with_group(group));
+        let resources = Arc::new(resources.with_group(group).with_defaults(settings.defaults));
         let records = Arc::<NodeRecords>::default();
         let fence = Arc::new(FailStop::new(records.clone()));
         let endpoint = begin_reports(&clients, settings, metrics, &records)?;
@@ -370,7 +370,6 @@ fn add_tables(node: &RawNode, shared: &NodeHandles) -> Monitor {
         page_commits: resources.page_commits.clone(),
         disk_space: resources.disk_space.clone(),
         latency: resources.latency.clone(),
-        timeouts: resources.timeouts.clone(),
         leases: resources.leases.clone(),
         fence: fence.clone(),
     };

@@ -174,8 +174,6 @@ pub struct LiveSettings {
     pub transaction_timeout_ms: u32,
     /// Duration above which a request is reported as slow. 0 disables the reports.
     pub slow_request_ms: u32,
-    /// Whether the SQL text of requests is hidden from operators.
-    pub hides_sql: bool,
 }
 
 impl LiveSettings {
@@ -190,17 +188,15 @@ impl LiveSettings {
             busy_timeout_ms: defaults.busy_timeout_ms,
             transaction_timeout_ms: 0,
             slow_request_ms: config::SLOW_REQUEST_MS,
-            hides_sql: false,
         }
     }
 
-    /// Converts the timeouts and `hides_sql` to the shared form that sessions read.
+    /// Converts the timeouts to the shared form that sessions read.
     pub(super) fn timeouts(&self) -> Timeouts {
         let timeouts = Timeouts::default();
         timeouts.set_busy_ms(self.busy_timeout_ms);
         timeouts.set_transaction_ms(self.transaction_timeout_ms);
         timeouts.set_slow_ms(self.slow_request_ms);
-        timeouts.set_hides_sql(self.hides_sql);
         timeouts
     }
 

@@ -199,11 +199,16 @@ impl Inner {
     /// Resets the authorizer's state. Must be called before a statement is compiled.
     /// [`SqliteStatement::prepare`] explains `is_dry_run`.
     pub(super) fn begin_compilation(&self, is_dry_run: bool) {
-        // SAFETY: the handle is open, and the caller holds the lock.
-        if self.noticed.savepoint_used() && unsafe { ffi::sqlite3_get_autocommit(self.handle) } != 0 {
+        if self.noticed.savepoint_used() && self.autocommit() {
             self.noticed.leave_transaction();
         }
         self.noticed.begin(is_dry_run);
+    }
+
+    /// Whether no explicit transaction is open. The caller must hold the lock.
+    pub(super) fn autocommit(&self) -> bool {
+        // SAFETY: the handle is open and locked.
+        unsafe { ffi::sqlite3_get_autocommit(self.handle) != 0 }
     }
 
     /// Returns the error of a failed compilation. If the authorizer has refused the statement with a specific
@@ -507,8 +512,12 @@ impl SqliteConnection {
     /// Whether the connection is in autocommit mode, that is, no explicit transaction is open.
     pub fn autocommit(&self) -> bool {
         let _guard = self.inner.enter();
-        // SAFETY: the handle is open and locked.
-        unsafe { ffi::sqlite3_get_autocommit(self.inner.handle) != 0 }
+        self.inner.autocommit()
+    }
+
+    /// Whether foreign keys are on only by our default, because the client has never set them.
+    pub fn has_default_foreign_keys(&self) -> bool {
+        !self.inner.noticed().has_chosen_foreign_keys()
     }
 
     /// Returns the kind of transaction that is open on the main database.

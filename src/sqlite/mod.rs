@@ -3,7 +3,7 @@
 //! We do not use a crate such as `rusqlite`, because a node must keep prepared statements from one request to
 //! the next and move them between threads. This module also protects the process against hostile SQL. It
 //! knows nothing about Raft. It runs SQL of its own only to set options on a connection or to read the
-//! schema.
+//! schema, and to predict the effect of a DROP TABLE.
 //!
 //! # Threads
 //!
@@ -39,6 +39,7 @@
 mod allocator;
 mod complete;
 mod conn;
+mod drop_table;
 pub(crate) mod ffi;
 mod guard;
 mod loadable;

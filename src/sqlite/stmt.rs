@@ -37,6 +37,7 @@ pub struct SqliteStatement {
     deepens_schema: bool,
     /// Whether the statement parses the stored definitions of the schema, as ALTER TABLE and VACUUM do.
     parses_schema: bool,
+    is_drop: bool,
     pragma: Option<PragmaKind>,
     begins_savepoint: bool,
 }
@@ -147,6 +148,8 @@ impl SqliteStatement {
         let readonly = unsafe { ffi::sqlite3_stmt_readonly(raw) } != 0;
         // EXPLAIN does not execute its statement, so the properties of that statement do not apply.
         let found = if is_explained { Properties::default() } else { found };
+        let first_word = tokens::first_word(sql);
+        let begins_with = |keywords: &[&str]| crate::sql_tokens::is_one_of(first_word, keywords);
         let writes = match found.pragma {
             Some(PragmaKind::Optimize) => true,
             Some(PragmaKind::JournalMode | PragmaKind::JournalModeWal) => false,
@@ -155,14 +158,24 @@ impl SqliteStatement {
             // have work when SQLite compiles them again in their first step. Old versions of SQLite also
             // report CREATE TABLE IF NOT EXISTS and DROP TABLE IF EXISTS as read-only when there is nothing
             // to do.
-            _ => !readonly || begins_with(sql, &["CREATE", "DROP", "REINDEX"]),
+            _ => !readonly || begins_with(&["CREATE", "DROP", "REINDEX"]),
         };
-        let changes_rows = || begins_with(sql, &["INSERT", "REPLACE", "UPDATE", "WITH"]);
+        let changes_rows = || begins_with(&["INSERT", "REPLACE", "UPDATE", "WITH"]);
         let deepens_schema = writes && (found.defines || found.writes_schema_table && changes_rows());
-        let parses_schema = writes && begins_with(sql, &["ALTER", "VACUUM"]);
+        let parses_schema = writes && begins_with(&["ALTER", "VACUUM"]);
+        let is_drop = begins_with(&["DROP"]);
         let inner = Arc::clone(inner);
         let Properties { pragma, begins_savepoint, .. } = found;
-        SqliteStatement { raw, inner, writes, deepens_schema, parses_schema, pragma, begins_savepoint }
+        SqliteStatement {
+            raw,
+            inner,
+            writes,
+            deepens_schema,
+            parses_schema,
+            is_drop,
+            pragma,
+            begins_savepoint,
+        }
     }
 
     /// Whether this statement may write to a database. This corrects `sqlite3_stmt_readonly`, which for
@@ -182,6 +195,11 @@ impl SqliteStatement {
     /// has run.
     pub fn deepens_schema(&self) -> bool {
         self.deepens_schema
+    }
+
+    /// Whether this statement drops a table, a view, an index or a trigger.
+    pub fn is_drop(&self) -> bool {
+        self.is_drop
     }
 
     /// Whether this is `PRAGMA journal_mode = WAL`, which has no effect and always returns the same row.
@@ -412,11 +430,6 @@ impl Drop for SqliteStatement {
         // SAFETY: no other code uses the statement.
         unsafe { ffi::sqlite3_finalize(self.raw) };
     }
-}
-
-/// Whether the first statement of a text begins with one of these keywords.
-fn begins_with(sql: &[u8], keywords: &[&str]) -> bool {
-    crate::sql_tokens::is_one_of(tokens::first_word(sql), keywords)
 }
 
 /// Converts the number of a column for SQLite. A number that is too large becomes -1, for which SQLite

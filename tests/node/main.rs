@@ -34,6 +34,7 @@ mod replication;
 mod rights;
 mod roles;
 mod rust_client;
+mod safe_sql;
 mod schema;
 mod server;
 mod side_effects;

@@ -122,7 +122,7 @@ fn a_statement_that_waits_for_another_writer_is_listed_with_its_text() {
     holder.exec("BEGIN IMMEDIATE").unwrap();
     let mut waiting = node.open("test.db");
     let sql = "SELECT count(*) FROM dqlite_statements WHERE database = 'test.db' \
-               AND sql = 'INSERT INTO t VALUES (7)' AND waits_for = 'lane'";
+               AND sql = 'INSERT INTO t VALUES (?)' AND waits_for = 'lane'";
     std::thread::scope(|scope| {
         scope.spawn(|| waiting.exec("INSERT INTO t VALUES (7)").unwrap());
         holder.wait_for(sql, 1);
@@ -135,21 +135,30 @@ fn a_statement_that_waits_for_another_writer_is_listed_with_its_text() {
 }
 
 #[test]
-fn a_slow_request_is_an_event_with_its_stages_and_its_text_unless_that_is_hidden() {
+fn a_slow_request_is_an_event_with_its_stages_and_without_its_values() {
     let sql = "WITH RECURSIVE c(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM c WHERE n < 300000) \
-               SELECT max(n) FROM c";
-    for shows_sql in [true, false] {
-        let node = lone_node_with(|raw| raw.set_slow_requests(1, shows_sql));
-        let mut client = node.open("test.db");
-        client.query(sql).unwrap();
-        let events = client.table("dqlite_events");
-        let slow = events.iter().map(|row| row[3].clone()).find(|text| text.starts_with("slow request"));
-        let slow = slow.expect("the request is reported before its answer");
-        assert!(slow.starts_with("slow request to test.db: ") && slow.contains(" ms in SQLite"), "{slow}");
-        assert_eq!(slow.ends_with(sql), shows_sql, "{slow}");
-        let texts = client.integer("SELECT count(sql) FROM dqlite_statements");
-        assert_eq!(texts, i64::from(shows_sql));
-    }
+               SELECT max(n) FROM c WHERE n <> 'secret' -- secret";
+    let node = lone_node_with(|raw| raw.set_slow_requests(1));
+    let mut client = node.open("test.db");
+    client.query(sql).unwrap();
+    node.wait_for_event("FROM c WHERE n < ?) SELECT max(n) FROM c WHERE n <> ?");
+    let events = client.table("dqlite_events");
+    let slow = events.iter().map(|row| row[3].clone()).find(|text| text.contains("WITH")).unwrap();
+    assert!(slow.starts_with("slow request to test.db: ") && slow.contains(" ms in SQLite"), "{slow}");
+    assert!(!events.concat().concat().contains("secret"));
+}
+
+#[test]
+fn a_running_statement_is_shown_without_its_values_in_every_kind_of_request() {
+    let node = lone_node();
+    let sql = "SELECT sql FROM dqlite_statements WHERE 'secret' <> 4711";
+    let shape = "SELECT sql FROM dqlite_statements WHERE ? <> ?";
+    assert_eq!(node.open("test.db").text(sql), shape);
+    let db = node.blocking("test.db");
+    assert_eq!(db.query_as::<String>(sql, []).unwrap(), [shape]);
+    db.execute_batch("CREATE TABLE seen (sql)").unwrap();
+    db.commit(dqlite::Batch::new().statement(&format!("INSERT INTO seen {sql}"), [])).unwrap();
+    assert_eq!(node.open("test.db").text("SELECT * FROM seen"), format!("INSERT INTO seen {shape}"));
 }
 
 #[test]

@@ -53,14 +53,3 @@ fn the_write_lock_also_counts_for_the_connection_that_held_it() {
     assert!(reader.integer(&held_ms("max")) >= HOLD.as_millis() as i64);
     assert_eq!(reader.integer(&held_ms("min")), 0);
 }
-
-#[test]
-fn hidden_sql_leaves_the_totals_of_each_program() {
-    let node = lone_node();
-    let mut client = node.open("test.db");
-    client.exec("CREATE TABLE earlier (a)").unwrap();
-    node.raw().set_slow_requests(0, false).unwrap();
-    client.exec("CREATE TABLE t (a)").unwrap();
-    client.exec("INSERT INTO t VALUES (1)").unwrap();
-    assert_eq!(client.text("SELECT count(*) || sum(calls) || count(sql) FROM dqlite_totals"), "230");
-}

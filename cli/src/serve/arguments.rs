@@ -171,10 +171,6 @@ pub struct ServeArguments {
     /// milliseconds. The value 0 turns these warnings off
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = milliseconds)]
     slow_requests: Duration,
-    /// Omit the text of SQL statements from the node's log messages and from the monitoring tables that
-    /// `dqlite status --table` prints. Use this option if statements can contain confidential data
-    #[arg(long)]
-    hide_sql: bool,
     /// Print each status message and log message as a JSON object on its own line
     #[arg(long)]
     pub(super) json: bool,
@@ -298,8 +294,7 @@ impl ServeArguments {
             .if_given(self.metrics.as_ref(), |node, address| node.metrics_on(address))
             .if_given(self.busy_timeout, |node, timeout| node.busy_timeout(timeout))
             .if_given(self.transaction_timeout, |node, timeout| node.transaction_timeout(timeout))
-            .slow_requests(self.slow_requests)
-            .if_given(self.hide_sql.then_some(()), |node, ()| node.hide_sql());
+            .slow_requests(self.slow_requests);
         by_name(&self.allow).into_iter().fold(node, |node, (name, rights)| node.grant(name, rights))
     }
 

@@ -61,6 +61,16 @@ fn a_pipe_is_imported_up_to_its_first_problem() {
 }
 
 #[test]
+fn a_row_with_surplus_values_is_rejected_unless_they_are_empty() {
+    let sandbox = Sandbox::serving(&[]);
+    sandbox.write("a.csv", "id,note\n1,a\n2,b,c\n3,d,,\n4,e\n5,f\n");
+    let output = sandbox.shell("app", ".import a.csv t");
+    assert_ends(&output, 1, "a.csv:3: not imported: 3 values for 2 columns");
+    assert_ends(&output, 1, "1 row of a.csv was not imported");
+    assert_eq!(sandbox.rows("app", "SELECT group_concat(id) FROM t"), "1,3,4,5\n");
+}
+
+#[test]
 fn empty_lines_count_as_in_sqlite3() {
     let sandbox = Sandbox::serving(&[]);
     for (number, (file, before)) in [

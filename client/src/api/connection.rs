@@ -180,7 +180,7 @@ impl Connection {
     ///
     /// # Errors
     /// As for [`Connection::execute`]. Inside a transaction, the statements before the failing one keep their
-    /// effect.
+    /// effect. But a transaction that the text has begun and would have ended is rolled back.
     pub async fn execute_batch(&mut self, sql: &str) -> Result<(), Error> {
         SqlCall::new(&self.database, &mut self.session).batch(sql).await
     }

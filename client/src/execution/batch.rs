@@ -101,8 +101,8 @@ pub(super) fn one_request<'a>(plan: &[OutgoingStatement<'a>]) -> Vec<OutgoingSta
             && !outline.reads_row_id
             && !outline.reads_changes
     };
-    // Unbound parameters are NULL when SQL text is executed, but the batch request demands a value for each
-    // parameter.
+    // A node of the C API takes unbound parameters in SQL text for NULL, but the batch request demands a
+    // value for each parameter.
     let mut rest = piece.sql.as_bytes();
     let has_parameters =
         std::iter::from_fn(|| next_token(&mut rest)).any(|token| b"?:@$#".contains(&token.text()[0]));

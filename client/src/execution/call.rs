@@ -38,6 +38,7 @@ use super::session::{ClientTransactionState, SqlSession};
 use crate::routing::Database;
 use crate::rules::outcome;
 use crate::rules::retry::Retry;
+use crate::sql_tokens::transactions::ends_own_transaction;
 use crate::values::sql::SqlKind;
 use crate::values::{
     BEGIN, Batch, BatchError, Cause, Error, OutgoingStatement, ReceivedResult, RoundTripError, RowBatch,
@@ -293,11 +294,7 @@ impl<'a> SqlCall<'a> {
             let is_for_program =
                 statements[first].origin != StatementOrigin::Client && !self.session.api.is_pooled();
             if is_for_program && !matches!(error, Error::NotCommitted(_) | Error::Unknown(_)) {
-                // The application wrote this BEGIN itself. As in SQLite, its transaction stays open unless
-                // the error has rolled it back.
-                if self.session.is_transaction_lost() {
-                    self.session.transaction = ClientTransactionState::None;
-                }
+                self.leave_failed_script(&statements[first..]).await;
                 return Err(self.explain(error));
             }
             self.roll_back().await;
@@ -320,6 +317,19 @@ impl<'a> SqlCall<'a> {
         Ok(wanted)
     }
 
+    /// Handles the transaction of a failed script. `statements` start with the application's own BEGIN or
+    /// SAVEPOINT. If they would have ended the transaction, it is rolled back, as a node does for a text in
+    /// one request. Otherwise it stays open as in SQLite, unless the error has rolled it back.
+    async fn leave_failed_script(&mut self, statements: &[OutgoingStatement<'_>]) {
+        let text: String = statements.iter().map(|statement| statement.sql).collect();
+        if self.session.is_transaction_lost() {
+            self.session.transaction = ClientTransactionState::None;
+        } else if self.session.is_transaction_open() && ends_own_transaction(text.as_bytes()) {
+            self.roll_back().await;
+            self.session.accepts_rollback = true;
+        }
+    }
+
     /// Adjusts the error of a batch whose earlier statements are already committed. Such an error must not
     /// claim that nothing has changed.
     fn explain(&self, error: Error) -> Error {
@@ -339,6 +349,9 @@ impl<'a> SqlCall<'a> {
     async fn run(&mut self, statement: &OutgoingStatement<'_>) -> Result<RowBatch, Error> {
         let mut statement = *statement;
         let kind = statement.outline.kind;
+        if std::mem::take(&mut self.session.accepts_rollback) && kind == SqlKind::Rollback {
+            return Ok(RowBatch::default());
+        }
         if kind == SqlKind::Begin && self.session.transaction == ClientTransactionState::Aborted {
             self.session.transaction = ClientTransactionState::None;
             self.owns_transaction = true;

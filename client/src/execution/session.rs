@@ -51,6 +51,9 @@ pub(crate) struct SqlSession {
     /// Whether the current or last call has committed something, or was dropped while a request that can
     /// commit was in flight.
     pub(crate) has_committed: bool,
+    /// Whether no statement has run since the client rolled back the transaction of a failed script. The
+    /// application may still send its own ROLLBACK, which then succeeds.
+    pub(super) accepts_rollback: bool,
 }
 
 impl Drop for SqlSession {
@@ -71,6 +74,7 @@ impl SqlSession {
             temporary: TemporaryObjects::default(),
             last_result: ExecResult::default(),
             has_committed: false,
+            accepts_rollback: false,
         }
     }
 

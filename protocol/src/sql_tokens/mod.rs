@@ -6,9 +6,11 @@
 //! parameters end exactly where SQLite's tokenizer ends them. Otherwise an attacker could hide a statement:
 //! the check would mistake the statement for part of a comment or a literal, but SQLite would execute it.
 //!
-//! [`pragmas`] has the lists of pragma names that the client and the node share.
+//! [`pragmas`] has the lists of pragma names that the client and the node share. [`transactions`] finds the
+//! statements that end a transaction.
 
 pub mod pragmas;
+pub mod transactions;
 
 /// A token of SQL. Whitespace and comments are skipped, and are not tokens.
 #[derive(Clone, Copy)]

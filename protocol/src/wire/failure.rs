@@ -75,6 +75,20 @@ failures! {
     UNKNOWN_SQL_SCHEMA = ERROR, "unrecognized schema version";
     /// A parameter cannot be decoded or bound.
     BIND_PARAMETERS = ERROR, "bind parameters";
+    /// A statement has more parameters than the request has values left.
+    MISSING_PARAMETER = ERROR, "bind parameters: the statement has more parameters than values: pass a value \
+        for each, also for NULL";
+    /// A text parameter has a NUL, at which the protocol would cut it.
+    NUL_IN_PARAMETER = ERROR, "bind parameters: a text has a NUL character, at which it would be cut: pass \
+        it as a blob";
+    /// A text in a result has a NUL, at which the protocol would cut it.
+    NUL_IN_RESULT = ERROR, "a text in the result has a NUL character, at which this client would cut it: \
+        select it with CAST(x AS BLOB)";
+    /// A DROP TABLE would run the `ON DELETE` actions of foreign keys that the client has not asked for. The
+    /// node appends the name of the table that has the foreign key.
+    CASCADING_DROP = ERROR, "DROP TABLE would change rows of another table, because foreign keys are on by \
+        default: before the transaction, run PRAGMA foreign_keys=OFF to keep the rows, or PRAGMA \
+        foreign_keys=ON to apply ON DELETE";
     /// The statement of EXEC or EXEC_SQL has returned a row.
     ROWS_YIELDED = ERROR, "rows yielded when none expected for EXEC request";
     /// The argument of `PRAGMA dqlite_wait` is not one or two numbers.

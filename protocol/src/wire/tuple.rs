@@ -29,9 +29,9 @@
 //! [`crate::codec`] defines the encodings `text` and `blob`.
 //!
 //! The codes up to 11 are those of [C dqlite], Canonical's original implementation. With only these codes,
-//! information is lost in two cases: a text is cut off at its first NUL, and NULL in a BOOLEAN column becomes
-//! 0. The codes 12 and 13 preserve such values. A connection uses these two codes only if its client has
-//! asked for them, with the option *exact values* (see [`super::options`]).
+//! a text ends at its first NUL, and NULL cannot be marked as coming from a BOOLEAN column. The codes 12 and
+//! 13 express such values. A connection uses these two codes only if its client has asked for them, with the
+//! option *exact values* (see [`super::options`]).
 //!
 //! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
@@ -192,6 +192,8 @@ impl Schema {
 pub struct WireParams {
     types: Reader,
     values: Reader,
+    /// Whether the padding of a decoded text has contained other bytes than zeros.
+    has_filled_padding: bool,
     /// Whether the client has asked for exact values, and so may send `SIZED_TEXT`.
     pub is_exact: bool,
 }
@@ -199,7 +201,25 @@ pub struct WireParams {
 impl WireParams {
     /// Returns an empty list of parameters.
     pub fn none() -> WireParams {
-        WireParams { types: Reader::new(Bytes::new()), values: Reader::new(Bytes::new()), is_exact: false }
+        WireParams::new(Bytes::new(), Bytes::new())
+    }
+
+    fn new(types: Bytes, values: Bytes) -> WireParams {
+        WireParams {
+            types: Reader::new(types),
+            values: Reader::new(values),
+            has_filled_padding: false,
+            is_exact: false,
+        }
+    }
+
+    /// Whether a text among the values so far has evidently contained a NUL.
+    ///
+    /// go-dqlite sends such a text whole, although the NUL ends it for the receiver. The rest of the text
+    /// then shows in its padding, or as bytes that are left after the last value. A rest of only NULs that
+    /// fits into the padding cannot be noticed.
+    pub fn has_cut_text(&self) -> bool {
+        self.has_filled_padding || self.types.remaining() == 0 && self.values.remaining() > 0
     }
 
     /// Decodes the count and the type codes of the tuple that fills the rest of `body`. If nothing is left of
@@ -216,7 +236,7 @@ impl WireParams {
         let types = body.take(count)?;
         let header = schema.count_size() + count;
         body.take(pad8(header) - header)?;
-        Ok(WireParams { types: Reader::new(types), values: Reader::new(body.take_all()), is_exact: false })
+        Ok(WireParams::new(types, body.take_all()))
     }
 
     /// Builds a tuple from `values`, to be sent with [`WireParams::encode`].
@@ -227,7 +247,7 @@ impl WireParams {
             value.encode(&mut types);
         }
         let values = types.split_off(count);
-        WireParams { types: Reader::new(types.into()), values: Reader::new(values.into()), is_exact: false }
+        WireParams::new(types.into(), values.into())
     }
 
     /// Appends the tuple to `out`, without the values that the iterator has already returned. Appends nothing
@@ -295,6 +315,11 @@ impl Iterator for WireParams {
             SIZED_TEXT if !self.is_exact => Err(ValueError::UnknownType { code }),
             _ => decode(code, &mut self.values),
         };
+        if let (TEXT, Ok(WireValue::Text(text))) = (code, &value) {
+            let end = self.values.offset();
+            let padding = end - (pad8(text.len() + 1) - text.len() - 1)..end;
+            self.has_filled_padding |= padding.into_iter().any(|offset| self.values.at(offset) != 0);
+        }
         Some(match value {
             Ok(WireValue::Boolean(n)) => Ok(WireValue::Boolean(i64::from(n != 0))),
             Err(error) => {

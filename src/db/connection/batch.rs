@@ -64,7 +64,7 @@ impl DatabaseConnection {
         let mut position = 0;
         let mut outcome = Ok(());
         let start = batch::begin_results(answer.out);
-        self.begin_request(RequestText::Uncounted(b""));
+        self.begin_request(RequestText::Uncounted(None));
         while let Some(statement) = statements.next() {
             may_roll_back |= !self.is_in_transaction();
             let next = statements.peek().map_or(&[][..], |next| &next.sql);
@@ -114,8 +114,9 @@ impl DatabaseConnection {
         let outcome = if compiled.statement.column_count() == 0 {
             self.exec_statement(&mut compiled.statement, &mut params, next).await
         } else {
-            bind(&mut compiled.statement, &mut params)?;
-            let mut query = Query::new(compiled.statement, None, self.budget.clone());
+            bind(&mut compiled.statement, &mut params, &self.resources.defaults)?;
+            let mut query =
+                Query::new(compiled.statement, None, self.budget.clone(), self.resources.defaults);
             query.columns = compiled.columns;
             let outcome = Box::pin(self.collect(&mut query, next, answer)).await;
             compiled.statement = query.statement;
@@ -144,6 +145,7 @@ impl DatabaseConnection {
     ) -> Result<(), RequestFailure> {
         query.is_exact = answer.is_exact;
         self.enter(super::StatementKind::of(&query.statement)).await?;
+        self.begin_statement(&query.statement)?;
         self.begin_undo_point(query)?;
         let filled = loop {
             let held = answer.out.len();
@@ -195,17 +197,6 @@ impl DatabaseConnection {
             self.compiled.remove(0);
         }
         self.compiled.push(compiled);
-    }
-
-    /// Rolls back a transaction that a failed batch has started. The client does not know of this
-    /// transaction, and so would never end it.
-    fn roll_back(&mut self) {
-        let is_done =
-            self.sqlite().is_ok_and(|sqlite| self.budget.end_call(|| sqlite.execute(b"ROLLBACK")).is_ok());
-        if !is_done && self.is_in_transaction() {
-            self.close_sqlite();
-        }
-        self.propose(|| Receipt::PART);
     }
 }
 

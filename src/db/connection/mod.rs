@@ -39,6 +39,7 @@
 //! | `proposing` | sends completed transactions to Raft |
 //! | `query` | encodes the rows of a query |
 //! | `batch` | executes a list of statements in one request |
+//! | `safeguards` | rolls back the transaction of a failed text, and refuses a harmful DROP TABLE |
 //! | `statement_savepoint` | undoes an executed statement, for example if its rows cannot be delivered |
 //! | `follower_reads` | read-only connections that also work on a follower |
 //! | `wait_pragma` | parses `PRAGMA dqlite_wait`, with which a client waits for a database's next commit |
@@ -51,7 +52,7 @@
 //! [write lane]: ../../../docs/internals/glossary.md#write-lane
 
 use super::blockers::WriteTransaction;
-use super::connection::progress::{RequestProgress, RequestStage, RequestText, shortened};
+use super::connection::progress::{RequestProgress, RequestStage, RequestText};
 use super::connection::query::{Query, ResultColumns};
 use super::connection::statement_savepoint::{StatementEnding, StatementSavepoint};
 use super::connection::totals::{Totals, WriteLockTime};
@@ -63,6 +64,7 @@ use super::quiet_moment::CountedTransaction;
 use super::registry::{ReplicatedDatabase, SchemaDefinitions};
 use super::resources::Resources;
 use super::{Leadership, RequestFailure, RequestRefusal};
+use crate::defaults::Defaults;
 use crate::sqlite::{self, HookActivity, SqliteStatement, SqliteStep, SqliteTransactionState};
 use crate::vfs::{DatabaseDefect, VfsConnection, View};
 use crate::wire::access::Access;
@@ -82,6 +84,7 @@ mod follower_reads;
 pub mod progress;
 mod proposing;
 pub mod query;
+mod safeguards;
 mod shape;
 mod state;
 mod statement_savepoint;
@@ -167,8 +170,6 @@ struct ReplyConditions {
 /// The information that the connection keeps about a prepared statement, besides SQLite's compiled form.
 #[derive(Default)]
 struct PreparedText {
-    /// The start of the SQL text, which operators see while the statement runs.
-    shown: Box<[u8]>,
     totals: Option<Arc<Totals>>,
     /// The version of the schema against which SQLite has compiled the statement.
     schema_version: u64,
@@ -204,6 +205,8 @@ pub struct DatabaseConnection {
     void_count: u64,
     conditions: ReplyConditions,
     request: CurrentRequest,
+    /// Whether no statement has run since the node rolled back the transaction of a failed text.
+    accepts_rollback: bool,
     /// Whether the client must not write.
     is_read_only: bool,
     /// The client's own limit on how long a request waits for other writers, if the client has set one.
@@ -276,6 +279,7 @@ impl DatabaseConnection {
             void_count: database.void_count(),
             conditions: ReplyConditions::default(),
             request: CurrentRequest::default(),
+            accepts_rollback: false,
             is_read_only: false,
             max_wait: None,
             ids: None,
@@ -368,7 +372,8 @@ impl DatabaseConnection {
     /// Executes PREPARE: compiles the first statement of `sql` and keeps it under an id. If `allow_tail` is
     /// false, fails if the text contains a second statement.
     pub async fn prepare(&mut self, sql: &[u8], allow_tail: bool) -> Result<PrepareReply, RequestFailure> {
-        self.begin_request(RequestText::Uncounted(sql));
+        let mut totals = self.progress.totals_of(sql);
+        self.begin_request(RequestText::Uncounted(Some(&totals)));
         if self.local.is_none() {
             self.confirm_read().await?;
         }
@@ -383,8 +388,11 @@ impl DatabaseConnection {
         };
         drop(place);
         let statement = statement.ok_or(failure::EMPTY_STATEMENT)?;
-        if !allow_tail && sqlite::has_statement(&sql[tail_offset..]) {
-            return Err(failure::NONEMPTY_TAIL.into());
+        if sqlite::has_statement(&sql[tail_offset..]) {
+            if !allow_tail {
+                return Err(failure::NONEMPTY_TAIL.into());
+            }
+            totals = self.progress.totals_of(&sql[..tail_offset]);
         }
         let parameters = statement.parameter_count() as u64;
         let id = match self.statements.iter().position(Option::is_none) {
@@ -396,14 +404,8 @@ impl DatabaseConnection {
             }
         };
         self.statements[id] = Some(statement);
-        let totals = Some(self.progress.totals_of(&sql[..tail_offset]));
-        self.texts[id] = PreparedText {
-            shown: shortened(sql).into(),
-            totals,
-            schema_version,
-            wait,
-            columns: ResultColumns::default(),
-        };
+        self.texts[id] =
+            PreparedText { totals: Some(totals), schema_version, wait, columns: ResultColumns::default() };
         Ok(PrepareReply { id: id as u32, parameters, tail_offset })
     }
 
@@ -424,19 +426,34 @@ impl DatabaseConnection {
     }
 
     /// Executes EXEC_SQL: compiles and runs all statements of the text in order. The statements share one
-    /// list of parameters, from which each takes as many as it needs.
+    /// list of parameters, from which each takes as many as it needs. The first failure ends the request, and
+    /// rolls back a transaction that the text has begun and would have ended.
     pub async fn exec_sql(&mut self, sql: Bytes, params: WireParams) -> Result<ExecResult, RequestFailure> {
         self.begin_request(RequestText::Sql(sql.strip_suffix(b"\0").unwrap_or(&sql)));
-        let outcome = self.exec_all(&sql, params).await;
+        let mut from_begin = None;
+        let outcome = self.exec_all(&sql, params, &mut from_begin).await;
+        if let (Err(_), Some(text)) = (&outcome, from_begin) {
+            self.roll_back_failed_text(text);
+        }
         self.finish(outcome).await
     }
 
-    async fn exec_all(&mut self, mut sql: &[u8], mut params: WireParams) -> Result<(), RequestFailure> {
+    /// Executes the statements of `sql`. Sets `from_begin` to the part of the text that starts with the last
+    /// statement that ran outside of a transaction. If a transaction is open, that statement has begun it.
+    async fn exec_all<'a>(
+        &mut self,
+        mut sql: &'a [u8],
+        mut params: WireParams,
+        from_begin: &mut Option<&'a [u8]>,
+    ) -> Result<(), RequestFailure> {
         loop {
             let (statement, tail_offset) = self.compile_confirmed(sql).await?;
             match statement {
                 Some(statement) => {
                     let mut statement = self.acting(statement)?;
+                    if !self.is_in_transaction() {
+                        *from_begin = Some(sql);
+                    }
                     self.exec_statement(&mut statement, &mut params, &sql[tail_offset..]).await?;
                 }
                 None => return Ok(()),
@@ -483,7 +500,8 @@ impl DatabaseConnection {
         self.begin_prepared(id);
         self.wait_to_compile_again(id).await?;
         let statement = self.take_to_run(id)?;
-        let mut query = Query::new(statement, Some(id as usize), self.budget.clone());
+        let mut query =
+            Query::new(statement, Some(id as usize), self.budget.clone(), self.resources.defaults);
         query.columns = std::mem::take(&mut self.texts[id as usize].columns);
         self.begin_query(query, params).await
     }
@@ -497,7 +515,7 @@ impl DatabaseConnection {
         if sqlite::has_statement(&sql[tail_offset..]) {
             return Err(failure::NONEMPTY_TAIL.into());
         }
-        let query = Query::new(self.acting(statement)?, None, self.budget.clone());
+        let query = Query::new(self.acting(statement)?, None, self.budget.clone(), self.resources.defaults);
         self.begin_query(query, params).await
     }
 
@@ -506,14 +524,17 @@ impl DatabaseConnection {
         mut query: Query,
         mut params: WireParams,
     ) -> Result<Query, RequestFailure> {
-        let bound = bind(&mut query.statement, &mut params).and_then(|()| match params.len() {
-            0 => Ok(()),
-            _ => Err(failure::BIND_PARAMETERS.into()),
+        let bound = bind(&mut query.statement, &mut params, &self.resources.defaults).and_then(|()| {
+            match params.len() {
+                0 => Ok(()),
+                _ => Err(failure::BIND_PARAMETERS.into()),
+            }
         });
         let entered = match bound {
             Ok(()) => self.enter(StatementKind::of(&query.statement)).await,
             Err(failure) => Err(failure),
         };
+        let entered = entered.and_then(|()| self.begin_statement(&query.statement));
         let entered = entered.and_then(|()| self.begin_undo_point(&mut query));
         match entered {
             Ok(()) => Ok(query),
@@ -661,10 +682,11 @@ impl DatabaseConnection {
         params: &mut WireParams,
         tail: &[u8],
     ) -> Result<(), RequestFailure> {
-        bind(statement, params)?;
+        bind(statement, params, &self.resources.defaults)?;
         if !self.begins_locally(statement) {
             self.enter(StatementKind::of(statement)).await?;
         }
+        self.begin_statement(statement)?;
         let earlier_changes = self.sqlite()?.total_changes();
         let outcome = match StatementSavepoint::is_needed(statement) {
             true => self.step_with_undo_point(statement),
@@ -784,8 +806,8 @@ impl DatabaseConnection {
     fn begin_prepared(&mut self, id: u32) {
         let now = Instant::now();
         let text = match self.texts.get_mut(id as usize) {
-            Some(PreparedText { shown, totals: Some(totals), .. }) => RequestText::Prepared(shown, totals),
-            _ => RequestText::Uncounted(b""),
+            Some(PreparedText { totals: Some(totals), .. }) => RequestText::Prepared(totals),
+            _ => RequestText::Uncounted(None),
         };
         self.progress.begin(text, now);
         self.restart(now);
@@ -971,11 +993,19 @@ pub(super) fn check_name(name: &[u8]) -> Result<(), RequestFailure> {
     Ok(())
 }
 
-/// Binds the next parameters of the list to a statement. If the list is too short, the remaining parameters
-/// are NULL.
-fn bind(statement: &mut SqliteStatement, params: &mut WireParams) -> Result<(), RequestFailure> {
+/// Binds the next parameters of the list to a statement. If the list is too short and `defaults` accept that,
+/// the remaining parameters are NULL.
+fn bind(
+    statement: &mut SqliteStatement,
+    params: &mut WireParams,
+    defaults: &Defaults,
+) -> Result<(), RequestFailure> {
     statement.clear_bindings();
-    for (number, value) in (1..=statement.parameter_count()).zip(params) {
+    let count = statement.parameter_count();
+    if defaults.refuses_missing_parameters && params.len() < count {
+        return Err(failure::MISSING_PARAMETER.into());
+    }
+    for (number, value) in (1..=count).zip(&mut *params) {
         let value = value.map_err(|_| failure::BIND_PARAMETERS)?;
         let bound = match &value {
             WireValue::Integer(n) => statement.bind(number, sqlite::SqliteValue::Integer(*n)),
@@ -991,6 +1021,9 @@ fn bind(statement: &mut SqliteStatement, params: &mut WireParams) -> Result<(), 
             }
         };
         bound.map_err(|_| failure::BIND_PARAMETERS)?;
+    }
+    if defaults.refuses_cut_texts && count > 0 && params.has_cut_text() {
+        return Err(failure::NUL_IN_PARAMETER.into());
     }
     Ok(())
 }

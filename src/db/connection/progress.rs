@@ -6,6 +6,9 @@
 //! running. A finished request is added to the node's latency histograms, and each of its statements to the
 //! [per-statement totals](super::totals). Slow requests are also reported one by one.
 //!
+//! Values such as passwords must not reach logs or status tables. So the record never holds the text of a
+//! statement, but only its [shape](super::shape), which has `?` in place of each value.
+//!
 //! Measuring must not slow requests down. Only the task that serves the connection writes its
 //! [`RequestProgress`], so a change of stage costs one clock read and a few relaxed atomic operations. Other
 //! threads only read, and may see values from slightly different moments.
@@ -21,7 +24,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use twox_hash::XxHash3_64;
 
-/// How much of a request's SQL text operators can see, in bytes.
+/// How much of the shape of a running request operators can see, in bytes.
 const SQL_SHOWN_SIZE_MAX: usize = 200;
 /// The number of slots in a connection's cache of statement totals. A hit avoids the lock of the node-wide
 /// table.
@@ -118,9 +121,10 @@ pub struct RequestProgress {
 /// The statement that is being executed, and the client that sent it.
 #[derive(Default)]
 struct CurrentStatement {
-    /// The start of the SQL text.
-    sql: Vec<u8>,
+    /// The totals for the statement's shape. They also supply the text that operators see.
     totals: Option<Arc<Totals>>,
+    /// Whether the statement must be added to `totals` when it ends.
+    is_counted: bool,
     /// The part of the request's time that was already added to the totals of its earlier statements: the
     /// whole time, and the time in SQLite.
     counted_ns: (u64, u64),
@@ -132,16 +136,24 @@ struct CurrentStatement {
     recent: Vec<Option<(u64, Arc<Totals>)>>,
 }
 
+impl CurrentStatement {
+    /// Returns the start of the statement's shape, which is as much as operators get to see.
+    fn shown(&self) -> &[u8] {
+        let shape = self.totals.as_ref().map_or(&[][..], |totals| &totals.subject.shape);
+        &shape[..shape.len().min(SQL_SHOWN_SIZE_MAX)]
+    }
+}
+
 /// Describes a request: which text operators see, and to which totals the request is added.
 pub enum RequestText<'a> {
     /// SQL that is executed directly. Its totals are found by its normalized text.
     Sql(&'a [u8]),
-    /// The shortened text of a prepared statement, and the totals that were looked up when it was prepared.
-    Prepared(&'a [u8], &'a mut Arc<Totals>),
+    /// The totals of a prepared statement, which were looked up when it was prepared.
+    Prepared(&'a mut Arc<Totals>),
     /// The name of a request that has no SQL, such as a page client's COMMIT.
     Label(&'static str),
-    /// A text that operators see, for a request that is added to no totals.
-    Uncounted(&'a [u8]),
+    /// A request that is added to no totals. Operators see the shape of the given totals, if there are any.
+    Uncounted(Option<&'a Arc<Totals>>),
 }
 
 /// A snapshot of a request, for the table `dqlite_statements` and for reports of slow requests.
@@ -155,15 +167,10 @@ pub struct RunningRequest {
     pub running: Duration,
     /// The time spent in each stage, in the order of [`RequestStage::ALL`].
     pub spent: [Duration; RequestStage::ALL.len()],
-    /// The start of the SQL text. Empty if the node is configured to hide SQL from operators.
+    /// The start of the SQL text, with `?` in place of each value.
     pub sql: Vec<u8>,
     /// The client that sent the request.
     pub client: ClientName,
-}
-
-/// Returns the start of a SQL text, which is as much as operators get to see.
-pub fn shortened(sql: &[u8]) -> &[u8] {
-    &sql[..sql.len().min(SQL_SHOWN_SIZE_MAX)]
 }
 
 impl RequestProgress {
@@ -213,7 +220,6 @@ impl RequestProgress {
         text: &[u8],
         shape: fn(&[u8]) -> Vec<u8>,
     ) -> Arc<Totals> {
-        let text = if self.timeouts.hides_sql() { b"" } else { text };
         let hash = XxHash3_64::oneshot(&text[..text.len().min(SCANNED_SIZE_MAX)]);
         current.recent.resize(RECENT_TEXTS, None);
         let place = |hash: u64| hash as usize % RECENT_TEXTS;
@@ -237,22 +243,16 @@ impl RequestProgress {
     }
 
     fn set_text(&self, current: &mut CurrentStatement, text: RequestText<'_>) {
-        let (sql, totals) = match text {
-            RequestText::Sql(sql) => (sql, Some(self.find_totals(current, sql, shape_of))),
-            RequestText::Label(name) => {
-                (name.as_bytes(), Some(self.find_totals(current, name.as_bytes(), <[u8]>::to_vec)))
-            }
-            RequestText::Prepared(sql, totals) => {
+        current.is_counted = !matches!(text, RequestText::Uncounted(_));
+        current.totals = match text {
+            RequestText::Sql(sql) => Some(self.find_totals(current, sql, shape_of)),
+            RequestText::Label(name) => Some(self.find_totals(current, name.as_bytes(), <[u8]>::to_vec)),
+            RequestText::Prepared(totals) => {
                 self.latency.totals.refresh(totals);
-                (sql, Some(totals.clone()))
+                Some(totals.clone())
             }
-            RequestText::Uncounted(sql) => (sql, None),
+            RequestText::Uncounted(totals) => totals.cloned(),
         };
-        current.totals = totals;
-        current.sql.clear();
-        if !self.timeouts.hides_sql() {
-            current.sql.extend_from_slice(shortened(sql));
-        }
     }
 
     /// Records that the request continues with another statement, which is added to its own totals.
@@ -280,7 +280,7 @@ impl RequestProgress {
     pub fn hold_write_lock(&self, since: Instant) -> Option<WriteLockTime> {
         let current = self.current.lock();
         Some(WriteLockTime {
-            totals: current.totals.clone()?,
+            totals: current.totals.clone().filter(|_| current.is_counted)?,
             client_ns: current.write_lock_ns.clone(),
             since,
         })
@@ -288,7 +288,8 @@ impl RequestProgress {
 
     /// Adds the current statement to its totals. The time of its last stage must already be in `spent_ns`.
     fn end_statement(&self, current: &mut CurrentStatement) {
-        let Some(totals) = current.totals.take() else { return };
+        let is_counted = std::mem::take(&mut current.is_counted);
+        let Some(totals) = current.totals.as_ref().filter(|_| is_counted) else { return };
         let spent_ns = |stage: RequestStage| self.spent_ns[stage as usize].load(Relaxed);
         let all_ns =
             RequestStage::ALL.into_iter().map(spent_ns).sum::<u64>() - spent_ns(RequestStage::Client);
@@ -354,7 +355,7 @@ impl RequestProgress {
         tracing::debug!(
             database = %String::from_utf8_lossy(&self.database),
             took_us = took_ns / 1000,
-            sql = %String::from_utf8_lossy(&self.current.lock().sql),
+            sql = %String::from_utf8_lossy(self.current.lock().shown()),
             "a request has ended"
         );
         // A client that pauses while it reads rows does not make its request slow.
@@ -385,7 +386,7 @@ impl RequestProgress {
         let stage = *RequestStage::ALL.get(self.stage.load(Relaxed))?;
         let now = self.now_ns();
         let current = self.current.lock();
-        let sql = current.sql.clone();
+        let sql = current.shown().to_vec();
         let client = current.client.clone();
         drop(current);
         let since = |begin: &AtomicU64| Duration::from_nanos(now.saturating_sub(begin.load(Relaxed)));

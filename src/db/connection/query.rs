@@ -8,12 +8,16 @@
 //! Besides SQLite's five value types, that encoding has types for dates and booleans. This module uses them
 //! for columns that are declared as DATE, DATETIME, TIMESTAMP or BOOLEAN.
 //!
+//! C dqlite loses some values in that encoding. Our own clients therefore ask for *exact values*, which have
+//! additional types. For other clients, the node's [`Defaults`] decide whether it loses the same values.
+//!
 //! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use super::statement_savepoint::StatementSavepoint;
 use crate::config::{ANSWER_MEMORY_MAX, COLUMN_NAMES_SIZE_MAX, ROWS_CHUNK_SIZE};
 use crate::db::RequestFailure;
 use crate::db::fairness::budget::Budget;
+use crate::defaults::Defaults;
 use crate::sqlite::{self, LockedStatement, SqliteStatement, SqliteStep};
 use crate::wire::failure;
 use crate::wire::rows::{RowsEnd, RowsFrame};
@@ -55,6 +59,15 @@ impl DeclaredType {
             (_, sqlite::SqliteValue::Text(text)) => WireValue::Text(text),
             (_, sqlite::SqliteValue::Blob(blob)) => WireValue::Blob(blob),
             (_, sqlite::SqliteValue::Null) => WireValue::Null,
+        }
+    }
+
+    /// Like [`DeclaredType::value`], but NULL and the empty text keep their SQLite types, so that drivers
+    /// take neither NULL for false nor an empty date for NULL.
+    fn true_value(self, value: sqlite::SqliteValue<'_>) -> WireValue<&[u8]> {
+        match value {
+            sqlite::SqliteValue::Null | sqlite::SqliteValue::Text([]) => DeclaredType::Other.value(value),
+            _ => self.value(value),
         }
     }
 
@@ -126,6 +139,8 @@ pub struct Query {
     pub writes: bool,
     /// Whether the client has asked for exact values, without the lossy conversions of C dqlite's protocol.
     pub is_exact: bool,
+    /// Decides about those conversions if the client has not asked for exact values.
+    defaults: Defaults,
     /// The savepoint around the statement, if its writes may have to be undone.
     pub undo_point: Option<StatementSavepoint>,
     /// The columns of the result. Before the first step, these are the cached columns of an earlier
@@ -141,13 +156,19 @@ pub struct Query {
 
 impl Query {
     /// Creates a query. The statement's parameters must be bound before the first call of [`Query::fill`].
-    pub fn new(statement: SqliteStatement, slot: Option<usize>, budget: Arc<Budget>) -> Query {
+    pub fn new(
+        statement: SqliteStatement,
+        slot: Option<usize>,
+        budget: Arc<Budget>,
+        defaults: Defaults,
+    ) -> Query {
         let writes = statement.writes();
         Query {
             statement,
             slot,
             writes,
             is_exact: false,
+            defaults,
             undo_point: None,
             columns: ResultColumns::default(),
             rows: 0,
@@ -202,9 +223,14 @@ impl Query {
                 SqliteStep::Done => break Ok(RowsEnd::Done),
                 SqliteStep::Row => {
                     self.rows += 1;
-                    if let Err(error) =
-                        encode_row(&run, &self.columns.declared, self.is_exact, &mut frame, fits)
-                    {
+                    if let Err(error) = encode_row(
+                        &run,
+                        &self.columns.declared,
+                        self.is_exact,
+                        &self.defaults,
+                        &mut frame,
+                        fits,
+                    ) {
                         break Err(error);
                     }
                 }
@@ -264,11 +290,13 @@ fn encode_row(
     run: &LockedStatement<'_>,
     declared: &[DeclaredType],
     is_exact: bool,
+    defaults: &Defaults,
     frame: &mut RowsFrame,
     fits: &mut Fits<'_>,
 ) -> Result<(), sqlite::Error> {
     let mut outcome = Ok(());
     let mut size = 0_usize;
+    let refuses_nul = defaults.refuses_cut_texts && !is_exact;
     // Many columns of a row can share one large value inside SQLite, so SQLite's heap limit does not bound
     // the size of the encoded row.
     let mut admit = |value| {
@@ -278,6 +306,9 @@ fn encode_row(
         if size > ANSWER_MEMORY_MAX && !fits(size) {
             return Err(sqlite::Error::new(failure::OVER_BUDGET.code as i32, failure::OVER_BUDGET.text));
         }
+        if refuses_nul && matches!(value, sqlite::SqliteValue::Text(text) if text.contains(&0)) {
+            return Err(sqlite::Error::new(failure::NUL_IN_RESULT.code as i32, failure::NUL_IN_RESULT.text));
+        }
         Ok(value)
     };
     frame.row(|row| {
@@ -286,7 +317,13 @@ fn encode_row(
                 outcome = Err(error);
                 sqlite::SqliteValue::Null
             });
-            row.push(if is_exact { declared.exact_value(value) } else { declared.value(value) });
+            row.push(if is_exact {
+                declared.exact_value(value)
+            } else if defaults.sends_true_types {
+                declared.true_value(value)
+            } else {
+                declared.value(value)
+            });
         }
     });
     outcome

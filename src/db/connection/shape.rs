@@ -2,7 +2,8 @@
 //!
 //! The node keeps statistics for each kind of statement, much like PostgreSQL's `pg_stat_statements`. If the
 //! raw text were the key, every different literal would create a new row, and operators would see the
-//! application's data. So the key is the normalized text, which we call the statement's *shape*.
+//! application's data. So the key is the normalized text, which we call the statement's *shape*. Logs and
+//! the other status tables show only shapes too.
 //!
 //! Each literal and each parameter becomes `?`. Lists of values and of rows are collapsed, so that their
 //! length does not matter. For example:

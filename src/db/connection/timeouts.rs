@@ -1,16 +1,15 @@
-//! Holds four settings that apply to all clients of a node: two timeouts and two options for diagnostics.
+//! Holds three settings that apply to all clients of a node.
 //!
 //! * The *busy timeout* is how long a write waits for other writers before it fails with `SQLITE_BUSY`.
 //! * The *transaction timeout* is how long a client may send nothing while it has a transaction open. After
 //!   that time, the node aborts the transaction.
 //! * A request that takes at least a certain time is reported to the operator as slow.
-//! * The SQL text of requests can be hidden from operators.
 //!
 //! The program that embeds this library may change the settings while the node runs. So each setting is an
 //! atomic that is read every time it is needed.
 
 use crate::config::SLOW_REQUEST_MS;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// The node-wide timeouts and reporting settings for client sessions.
@@ -19,7 +18,6 @@ pub struct Timeouts {
     busy_ms: AtomicU32,
     transaction_ms: AtomicU32,
     slow_ms: AtomicU32,
-    hides_sql: AtomicBool,
 }
 
 impl Default for Timeouts {
@@ -28,7 +26,6 @@ impl Default for Timeouts {
             busy_ms: AtomicU32::new(0),
             transaction_ms: AtomicU32::new(0),
             slow_ms: AtomicU32::new(SLOW_REQUEST_MS),
-            hides_sql: AtomicBool::new(false),
         }
     }
 }
@@ -66,15 +63,5 @@ impl Timeouts {
     /// Sets the duration from which a request is reported as slow. 0 turns these reports off.
     pub fn set_slow_ms(&self, slow_ms: u32) {
         self.slow_ms.store(slow_ms, Ordering::Relaxed);
-    }
-
-    /// Whether operators must not see the SQL text of requests.
-    pub fn hides_sql(&self) -> bool {
-        self.hides_sql.load(Ordering::Relaxed)
-    }
-
-    /// Sets whether status tables and reports omit the SQL text of requests.
-    pub fn set_hides_sql(&self, hides_sql: bool) {
-        self.hides_sql.store(hides_sql, Ordering::Relaxed);
     }
 }

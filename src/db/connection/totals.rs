@@ -66,7 +66,7 @@ pub struct TotalsKey {
     pub host: String,
     /// The names in the client's TLS certificate, if it has presented one.
     pub certificate: Option<String>,
-    /// The statement without its literal values. Empty if the node is configured to hide SQL from operators.
+    /// The statement without its literal values.
     pub shape: Vec<u8>,
 }
 

@@ -347,12 +347,6 @@ impl NodeBuilder {
         self
     }
 
-    /// Omits the SQL text from the reports of slow requests and from the table `dqlite_statements`.
-    pub fn hide_sql(mut self) -> NodeBuilder {
-        self.member.live.hides_sql = true;
-        self
-    }
-
     /// Sets SQL that each new connection of [`Node::database`] executes first, as
     /// [`ClientBuilder::setup`](crate::ClientBuilder::setup) does. Other clients that connect to the node are
     /// not affected.

@@ -19,7 +19,7 @@ use super::progress::LoadProgress;
 use super::sessions::{Followed, SessionActivity, SessionBlocker};
 use crate::config::PAGE_SIZE;
 use crate::db::{
-    DatabaseRegistry, DiskSpace, Latency, LeaseStats, PageCommits, RequestStage, Timeouts, Totals, clock_ms,
+    DatabaseRegistry, DiskSpace, Latency, LeaseStats, PageCommits, RequestStage, Totals, clock_ms,
 };
 use crate::histogram::Histogram;
 use crate::memory_budget::MemoryPool;
@@ -57,8 +57,6 @@ pub struct ReportSources {
     pub disk_space: Arc<DiskSpace>,
     /// Durations of requests and of their stages.
     pub latency: Arc<Latency>,
-    /// Settings that can change while the node runs.
-    pub timeouts: Arc<Timeouts>,
     /// Counters about read leases.
     pub leases: Arc<LeaseStats>,
     /// Holds the reason why the node has halted, if it has.
@@ -614,7 +612,7 @@ fn totals(sources: &ReportSources) -> TableRows {
             ms(&totals.write_lock_ns),
             totals.rows.load(Relaxed).into(),
             totals.pages.load(Relaxed).into(),
-            text_or_null(if sources.timeouts.hides_sql() { b"" } else { &subject.shape }),
+            text_or_null(&subject.shape),
         ]
     };
     let all = sources.latency.totals.all().into_iter();

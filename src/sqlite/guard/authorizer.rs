@@ -93,6 +93,8 @@ pub struct AuthorizerState {
     savepoint_used: AtomicBool,
     /// Whether a statement of this connection has created temporary views, triggers or generated columns.
     temporary_definitions: AtomicBool,
+    /// Whether the client has turned foreign keys on or off.
+    has_chosen_foreign_keys: AtomicBool,
     /// The number of authorizer calls so far. It wraps around.
     authorizations: AtomicU32,
     /// Whether the progress hook has interrupted the compilation.
@@ -151,6 +153,11 @@ impl AuthorizerState {
     /// may then take long to compile.
     pub fn has_temporary_definitions(&self) -> bool {
         self.temporary_definitions.load(Ordering::Relaxed)
+    }
+
+    /// Whether the client has turned foreign keys on or off, so that our default no longer applies.
+    pub fn has_chosen_foreign_keys(&self) -> bool {
+        self.has_chosen_foreign_keys.load(Ordering::Relaxed)
     }
 
     /// Records that a savepoint was opened in the current transaction.
@@ -277,7 +284,16 @@ pub unsafe extern "C" fn authorize(
     let second = unsafe { bytes(second) };
     match action {
         ffi::SQLITE_ATTACH if !may_attach(first) => ffi::SQLITE_DENY,
-        ffi::SQLITE_PRAGMA => noticed.judge_pragma(PragmaKind::of(first.unwrap_or_default(), second)),
+        ffi::SQLITE_PRAGMA => {
+            let name = first.unwrap_or_default();
+            let verdict = noticed.judge_pragma(PragmaKind::of(name, second));
+            let sets_foreign_keys = second.is_some() && name.eq_ignore_ascii_case(b"foreign_keys");
+            // SQLite ignores this pragma inside a transaction.
+            if sets_foreign_keys && verdict == ffi::SQLITE_OK && inner.autocommit() {
+                noticed.has_chosen_foreign_keys.store(true, Ordering::Relaxed);
+            }
+            verdict
+        }
         ffi::SQLITE_READ if first.is_some_and(|table| table.eq_ignore_ascii_case(OPTIMIZE_TABLE)) => {
             noticed.note(|found| found.pragma = Some(PragmaKind::Optimize))
         }

@@ -132,9 +132,9 @@ def files_are_imported_as_by_sqlite3():
             file.write("12001,\n5,again\n12002\n12003,a,b\nfive,\n")
         error = run(typed=".import wrong.csv known", code=1, folder=folder)
         for text in ["wrong.csv:2: not imported: UNIQUE", "wrong.csv:3: 1 values for 2 columns",
-                     "wrong.csv:4: 3 values", "wrong.csv:5: not imported: datatype", "Error: line 1: 2 rows of wrong.csv"]:
+                     "wrong.csv:4: not imported: 3 values", "wrong.csv:5: not imported: datatype", "Error: line 1: 3 rows of wrong.csv"]:
             assert text in error, error
-        assert run("SELECT id, note FROM known WHERE id > 12000") == "12001|\n12002|<nil>\n12003|a\n"
+        assert run("SELECT id, note FROM known WHERE id > 12000") == "12001|\n12002|<nil>\n"
         run(typed="BEGIN;\n.import wrong.csv other\nROLLBACK;", folder=folder)
         assert "other" not in run(".tables")
         assert "use: .import" in run(".import wrong.csv", code=1)

@@ -3,8 +3,7 @@
 # against C dqlite, against three nodes of `dqlite serve`. They connect to the ports 9001 to 9003 of this machine, so the
 # script runs them in a network of its own.
 #
-# Left out: tests that stop containers of the authors, and those of a C library in which they have changed how a NULL in
-# a BOOLEAN column is sent. Two expect that PRAGMA journal_mode = WAL is refused, as it is in C.
+# Left out: tests that stop containers of the authors, and two that expect that PRAGMA journal_mode = WAL is refused, as it is in C.
 set -eu
 cd "$(dirname "$0")/../../.."
 . tests/system/support/setup.sh
@@ -12,7 +11,7 @@ cd "$(dirname "$0")/../../.."
 [ -d build/venv/suites ] || skip "no Python 3.13 or newer (make deps)"
 reason=$(sh tests/system/support/namespaces.sh)
 [ -z "$reason" ] || skip "$reason"
-LEFT_OUT="leader_flip or cluster_control or add_remove_round_trip or null_boolean or boolean_null or nullable_boolean or null_handling"
+LEFT_OUT="leader_flip or cluster_control or add_remove_round_trip"
 LEFT_OUT="$LEFT_OUT or (denied_pragma and journal_mode)"
 
 cat > "$WORK/run.sh" <<'END'

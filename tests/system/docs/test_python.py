@@ -39,8 +39,8 @@ def test_sqlalchemy_begins_with_foreign_keys(python, run, serve, work):
     assert run(python, work / "example.py") == "1\n"
 
 
-@pytest.mark.parametrize(("setting", "books"), [("OFF", 2), ("ON", 0)])
-def test_a_batch_migration_keeps_child_rows_only_with_the_setting(python, run, serve, work, setting, books):
+@pytest.mark.parametrize(("setting", "books"), [("OFF", 2), ("ON", 0), (None, 2)])
+def test_a_batch_migration_loses_child_rows_only_if_it_turns_foreign_keys_on(python, run, serve, work, setting, books):
     cluster = serve(1)
     cluster.exec(LIBRARY, "app")
     run(python, "-m", "alembic", "init", "migrations", cwd=work)
@@ -48,12 +48,16 @@ def test_a_batch_migration_keeps_child_rows_only_with_the_setting(python, run, s
     url = f"sqlalchemy.url = dqlite://{cluster.servers}/app"
     settings.write_text(re.sub(r"(?m)^sqlalchemy\.url = .*", url, settings.read_text()))
     environment = work / "migrations/env.py"
-    environment.write_text(
-        program("Alembic", cluster.servers).replace("OFF", setting) + environment.read_text()
-    )
+    code = program("Alembic", cluster.servers).replace(" = OFF", f" = {setting}" if setting else "")
+    environment.write_text(code + environment.read_text())
     (work / "migrations/versions/first.py").write_text(MIGRATION)
-    run(python, "-m", "alembic", "upgrade", "head", cwd=work)
-    assert cluster.query("SELECT * FROM author, alembic_version", "app") == [(1, "Ada", "1")]
+    upgrade = python, "-m", "alembic", "upgrade", "head"
+    if setting:
+        run(*upgrade, cwd=work)
+        assert cluster.query("SELECT * FROM author, alembic_version", "app") == [(1, "Ada", "1")]
+    else:
+        assert "PRAGMA foreign_keys=OFF" in run("sh", "-c", '! "$@"', "sh", *upgrade, cwd=work)
+        assert cluster.query("SELECT * FROM author", "app") == [(1, "Ada", 36)]
     assert cluster.query("SELECT count(*) FROM book", "app") == [(books,)]
 
 

@@ -8,7 +8,6 @@ package main
 import (
 	"context"
 	"database/sql"
-	sqldriver "database/sql/driver"
 	"fmt"
 	"math/rand"
 	"os"
@@ -44,9 +43,7 @@ func commit(ctx context.Context, db *sql.DB, text string, parameters ...any) err
 		return err
 	}
 	defer connection.Close()
-	if _, err = connection.ExecContext(ctx, text, parameters...); err != nil {
-		connection.Raw(func(any) error { return sqldriver.ErrBadConn })
-	}
+	_, err = connection.ExecContext(ctx, text, parameters...)
 	return err
 }
 

@@ -134,6 +134,8 @@ struct CsvRows<'a> {
     /// If there were rows whose values are all empty: the line of the first such row, and the number of such
     /// rows.
     empty: Option<(u64, u64)>,
+    /// The number of rows that were rejected because they have more values than the table has columns.
+    too_long: u64,
 }
 
 impl<'a> CsvRows<'a> {
@@ -155,7 +157,8 @@ impl<'a> CsvRows<'a> {
                 None => break,
             }
         }
-        let mut source = CsvRows { records, options, header: CsvRecord::default(), columns, empty: None };
+        let mut source =
+            CsvRows { records, options, header: CsvRecord::default(), columns, empty: None, too_long: 0 };
         if columns == 0 {
             let text = "the file is empty, so the new table would have no columns".into();
             source.header = source.next()?.ok_or(LineProblem { line: 1, text })?;
@@ -225,8 +228,8 @@ impl<'a> CsvRows<'a> {
     }
 
     /// Appends the next batch of rows to `rows`, or nothing at the end of the file. A short row is padded
-    /// with NULL and a long row is truncated, each with a warning. After an error, `rows` still holds the
-    /// rows before the error.
+    /// with NULL, and a row with surplus values is rejected, each with a warning. After an error, `rows`
+    /// still holds the rows before the error.
     fn read(&mut self, rows: &mut ImportBatch) -> Result<(), LineProblem> {
         let mut size = 0;
         while rows.lines.len() < ROWS_MAX
@@ -236,15 +239,15 @@ impl<'a> CsvRows<'a> {
             let line = record.line;
             let found = record.fields.len();
             let columns = self.columns;
-            if found < columns || record.width() > columns {
-                let reaction = if found < columns {
-                    "the remaining columns are NULL"
-                } else {
-                    "the extra values are ignored"
-                };
+            let path = &self.options.path;
+            if record.width() > columns {
+                warn(&format!("{path}:{line}: not imported: {found} values for {columns} columns"));
+                self.too_long += 1;
+                continue;
+            }
+            if found < columns {
                 warn(&format!(
-                    "{}:{line}: {found} values for {columns} columns: {reaction}",
-                    self.options.path
+                    "{path}:{line}: {found} values for {columns} columns: the remaining columns are NULL"
                 ));
             }
             size += 8 * columns + record.fields.iter().map(Vec::len).sum::<usize>();
@@ -402,7 +405,7 @@ impl Shell {
                 "{path}:{line}: {rows} with only empty values imported. --skip-empty leaves them out"
             ));
         }
-        match (writer.refused, writer.stored_with_error) {
+        match (writer.refused + source.too_long, writer.stored_with_error) {
             (0, 0) => Ok(()),
             (0, count) => {
                 Err(anyhow!("all rows of {path} were imported, but a trigger failed for {count}").into())

@@ -12,6 +12,7 @@ import deployment_steps  # noqa: F401
 import loss_steps  # noqa: F401
 import page_cache_steps  # noqa: F401
 import placement_steps
+import sql_steps  # noqa: F401
 import steps  # noqa: F401
 import volume_steps  # noqa: F401
 from catalogue import STEPS
