@@ -84,7 +84,7 @@ pub use replication::difference;
 pub use replication::fsm::{Fsm, FsmError};
 pub use replication::leadership::{Leadership, clock_ms};
 pub use replication::proposal_group::{GroupedRequests, ProposalGroup};
-pub use replication::snapshot::Snapshot;
+pub use replication::snapshot::{Snapshot, SnapshotError};
 pub use replication::staging::{AskForRoom, StagingQueue};
 pub use resources::{DiskSpace, Resources};
 

@@ -30,6 +30,13 @@
 //! A follower appends no entries until it tries the disk again. Meanwhile it replies to each AppendEntries as
 //! if to a heartbeat, so that the leader still regards the follower as alive.
 //!
+//! A follower that is catching up pauses in the same way before its disk is full, while it takes a snapshot
+//! that the storage layer has declared urgent. Old entries arrive much faster than a snapshot is written, so
+//! they would take the snapshot's space, and the disk would then stay full for ever. For example, a follower
+//! with 14 MB of data and 50 MB free has missed 125 MB of log. It stores some 16 MB of that log, replaces
+//! them by a snapshot, and repeats this until it has caught up. A follower that is up to date does not pause,
+//! because commits may be waiting for it.
+//!
 //! # Elections
 //!
 //! A server with a full disk can still vote. It stores the vote by overwriting an existing file, which needs
@@ -105,6 +112,12 @@ impl Raft {
         let entries = self.log.entries_from(first_index).cloned().collect();
         let seq = self.persistence.append(first_index, self.log.last_index());
         out.push(Output::Append { first_index, entries, seq });
+    }
+
+    /// Whether this follower appends no entries for now, because its disk is full, or because it lacks
+    /// committed entries and an urgent snapshot needs the space first.
+    pub(super) fn pauses_appends(&self, leader_commit: Index) -> bool {
+        self.disk_retry_at.is_some() || leader_commit > self.log.last_index() && self.has_urgent_snapshot()
     }
 
     /// Whether this server is the leader, and so many voters are short of disk space or silent that the rest

@@ -93,7 +93,7 @@ impl Raft {
             return;
         }
         if !self.matches_at(&message) {
-            self.answer_mismatch(&from, prev_index, stamp, out);
+            self.answer_mismatch(&from, &message, out);
             self.make_c_leader_resend(&from, &message, out);
             return;
         }
@@ -117,9 +117,9 @@ impl Raft {
         let mut last_new = end;
         let first_missing = match self.compare_tail(&message) {
             TailComparison::Missing(first) | TailComparison::Differs(_, first)
-                if self.disk_retry_at.is_some() =>
+                if self.pauses_appends(leader_commit) =>
             {
-                // While the disk is full, only the entries that the log already has are accepted.
+                // During the pause, only the entries that the log already has are accepted.
                 last_new = Index(prev_index.0 + first as u64);
                 None
             }
@@ -154,13 +154,14 @@ impl Raft {
     /// is known to match the leader's log. Later entries may not be in the leader's log (dissertation figure
     /// 3.1, "index of last new entry").
     ///
-    /// While the disk is short of space, the commit index also does not pass the end of the log on disk. A
-    /// snapshot waits until the applied entries are written. If the commit index kept running ahead, the
-    /// snapshot that frees space could begin only when the disk is completely full.
+    /// While the disk is short of space or an urgent snapshot is waiting, the commit index also does not pass
+    /// the end of the log on disk. A snapshot waits until the applied entries are written. If the commit
+    /// index kept running ahead, the snapshot that frees space could begin only when the disk is completely
+    /// full.
     pub(super) fn commit_as_follower(&mut self, leader_commit: Index, last_new: Index, out: &mut Outputs) {
         let matched = if self.has(RaftDefect::CommitUnmatched) { self.log.last_index() } else { last_new };
         let mut commit = leader_commit.max(self.announced_commit()).min(matched);
-        if self.snapshots.needs_space() {
+        if self.snapshots.needs_space() || self.is_urgent_snapshot_waiting() {
             commit = commit.min(self.persistence.persisted_index());
         }
         if commit > self.commit_index {
@@ -204,9 +205,10 @@ impl Raft {
         }
     }
 
-    fn answer_mismatch(&self, to: &PeerIdentity, prev_index: Index, stamp: Stamp, out: &mut Outputs) {
-        if self.disk_retry_at.is_some() {
-            // This server could not store the missing entries anyway. So it replies with a success at index
+    fn answer_mismatch(&self, to: &PeerIdentity, message: &AppendEntries, out: &mut Outputs) {
+        let AppendEntries { prev_index, leader_commit, stamp, .. } = *message;
+        if self.pauses_appends(leader_commit) {
+            // This server would not store the missing entries anyway. So it replies with a success at index
             // 0, which keeps the leader from searching for the matching index.
             self.answer(to, self.result(Index(0), Index(0), stamp), None, out);
         } else if prev_index > self.commit_index {

@@ -59,6 +59,8 @@ pub struct SnapshotSchedule {
     log_bytes_due: u64,
     /// Whether the next snapshot is taken as soon as it would contain anything new, regardless of its cost.
     is_urgent: bool,
+    /// Whether the snapshot in progress was urgent when it began, or has become urgent since.
+    is_urgent_in_progress: bool,
     /// If present, a snapshot is due as soon as it can include this index, even if it contains nothing new.
     needed_through: Option<Index>,
     /// Whether the disk is short of space for the log.
@@ -201,7 +203,7 @@ impl Raft {
         if !self.has(RaftDefect::LogPaysTwice) {
             self.snapshots.log_bytes = 0;
         }
-        self.snapshots.is_urgent = false;
+        self.snapshots.is_urgent_in_progress = std::mem::take(&mut self.snapshots.is_urgent);
         self.snapshots.sizes.snapshot_began();
         if self.snapshots.needed_through.is_some_and(|through| through <= index) {
             self.snapshots.needed_through = None;
@@ -249,11 +251,24 @@ impl Raft {
     /// enough: while the disk is full hardly any entries arrive, and the log that fills the disk can be
     /// removed only after a snapshot.
     pub(super) fn retry_snapshot(&mut self, out: &mut Outputs) {
-        if self.snapshots.in_progress.is_none() {
-            self.snapshots.last_attempt = self.log.snapshot_index();
-            self.snapshots.is_urgent = true;
-            self.take_snapshot_if_due(out);
+        if self.snapshots.in_progress.is_some() {
+            self.snapshots.is_urgent_in_progress = true;
+            return;
         }
+        self.snapshots.last_attempt = self.log.snapshot_index();
+        self.snapshots.is_urgent = true;
+        self.take_snapshot_if_due(out);
+    }
+
+    /// Whether an urgent snapshot is due, but has to wait until the log is written or applied.
+    pub(super) fn is_urgent_snapshot_waiting(&self) -> bool {
+        self.snapshots.is_urgent && self.snapshots.in_progress.is_none() && self.is_snapshot_due()
+    }
+
+    /// Whether an urgent snapshot is waiting or is being written.
+    pub(super) fn has_urgent_snapshot(&self) -> bool {
+        let is_written = self.snapshots.in_progress.is_some() && self.snapshots.is_urgent_in_progress;
+        is_written || self.is_urgent_snapshot_waiting()
     }
 
     /// Requests a snapshot that includes the entry at `through`, even if the last snapshot includes that

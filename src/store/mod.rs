@@ -208,7 +208,8 @@ pub enum StoreEvent {
         /// The file operation that failed.
         error: Error,
     },
-    /// The shortage that `SpaceLow` reported is over: all spare segments are ready again.
+    /// The shortage that `SpaceLow` reported is over: all spare segments are ready again, besides the
+    /// segment for the next append.
     SpaceBack,
     /// A snapshot that was requested with [`Store::store_snapshot`] is durable.
     SnapshotStored {

@@ -46,11 +46,11 @@
 use super::aligned_buffer::{AlignedBuffer, BLOCK_SIZE};
 use super::directory::LOCK_NAME;
 use super::error::{Error, Shortages, is_shortage, synced};
-use super::file_names::{ClosedName, DataDirectoryListing, OpenName};
+use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName};
 use super::fs::{Fs, IfFileExists, WritableFile};
 use super::queue::DiskQueue;
 use super::segment::{FORMAT, HEADER_SIZE};
-use super::snapshot_writer::{SnapshotJob, SnapshotJobs};
+use super::snapshot_writer::{SnapshotJob, SnapshotJobs, snapshot_and_log_bytes};
 use super::write_rate::WriteRate;
 use super::{OnEvent, StoreEvent};
 use crate::config::{DISK_FULL_RETRY_MS, SNAPSHOT_SPACE_LEFT};
@@ -84,6 +84,8 @@ const FILL_PIECE_BYTES: usize = 16 << 20;
 /// Sets how often the free space is checked: whenever the log has grown by 1/64 of its size, or by 1/64 of
 /// the space that a snapshot would not need, whichever is less.
 const UNCHECKED_LOG_PART: u64 = 64;
+/// An urgent snapshot that has not succeeded is requested again when the free space has changed by 1/8.
+const URGE_AGAIN_PART: u64 = 8;
 
 /// An open segment as the pool hands it out. It has no entries at that point, and the disk thread then
 /// appends to it.
@@ -161,12 +163,25 @@ struct PoolState {
     has_failed: bool,
     /// Whether `StoreEvent::SpaceLow` was sent, and `StoreEvent::SpaceBack` has not followed yet.
     space_is_low: bool,
+    /// Whether the disk thread has closed its segment, and has not taken another one yet.
+    lacks_current: bool,
     /// A fatal error of the segment thread, such as a failure to close a segment. The store fails with this
     /// error.
     failure: Option<Error>,
     /// Whether the disk thread is waiting until all segments are closed.
     closing_is_awaited: bool,
     stopping: bool,
+}
+
+impl PoolState {
+    /// Whether fewer segments are ready than there should be.
+    ///
+    /// A shortage of space is over only if it does not return with the next append. So the segment that this
+    /// append will take must be ready too. For example, a snapshot on a full disk closes a segment that is
+    /// nearly empty. The freed space is enough for the missing spare, although the disk has gained nothing.
+    fn lacks_spares(&self) -> bool {
+        self.ready.len() < SPARE_SEGMENTS + usize::from(self.space_is_low && self.lacks_current)
+    }
 }
 
 struct SharedPool {
@@ -294,6 +309,7 @@ impl SegmentPool {
                 return Err(failure.clone());
             }
             if let Some(spare) = state.ready.pop_front() {
+                state.lacks_current = false;
                 self.shared.wanted.store(false, Ordering::Relaxed);
                 self.shared.work.notify_one();
                 return Ok(spare);
@@ -310,6 +326,7 @@ impl SegmentPool {
 
     /// Queues the closing of a segment, without waiting.
     pub(super) fn close(&self, close: ClosingSegment) {
+        self.shared.state.lock().lacks_current = true;
         self.push(PoolJob::Close(close));
     }
 
@@ -379,12 +396,21 @@ struct SegmentWorker {
     unchecked_bytes_left: u64,
     /// Whether the disk has had room for segments of the usual size at any time since the node started.
     has_had_room: bool,
+    /// The newest snapshot and the free bytes at the time of the last `StoreEvent::SnapshotUrgent`.
+    urged_at: Option<(Option<SnapshotName>, u64)>,
     shared: Arc<SharedPool>,
 }
 
 impl SegmentWorker {
     fn new(context: PoolContext, shared: Arc<SharedPool>) -> SegmentWorker {
-        SegmentWorker { context, next_counter: 1, unchecked_bytes_left: 0, has_had_room: false, shared }
+        SegmentWorker {
+            context,
+            next_counter: 1,
+            unchecked_bytes_left: 0,
+            has_had_room: false,
+            urged_at: None,
+            shared,
+        }
     }
 
     fn run_guarded(&mut self) {
@@ -453,7 +479,7 @@ impl SegmentWorker {
         let event = match prepared {
             Ok(spare) => {
                 state.ready.push_back(spare);
-                state.space_is_low &= state.ready.len() < SPARE_SEGMENTS;
+                state.space_is_low &= state.lacks_spares();
                 (was_low && !state.space_is_low).then_some(StoreEvent::SpaceBack)
             }
             Err(error) => {
@@ -491,7 +517,7 @@ impl SegmentWorker {
             if state.stopping {
                 return PoolTask::End;
             }
-            if state.in_use && state.ready.len() < SPARE_SEGMENTS && state.no_spare.is_none() {
+            if state.in_use && state.lacks_spares() && state.no_spare.is_none() {
                 return PoolTask::Prepare;
             }
             match state.retry_at {
@@ -517,26 +543,30 @@ impl SegmentWorker {
     /// then.
     ///
     /// This prevents a dead end: old segments can be removed only after a snapshot, so a disk that has no
-    /// room for a snapshot stays full.
+    /// room for a snapshot stays full. A snapshot that turns out not to fit is not requested again after
+    /// every segment, because each attempt writes as many bytes as are free.
     fn check_space_for_snapshot(&mut self) {
         let PoolContext { fs, dir, segment_size, on_event, jobs, .. } = &self.context;
         let Some(free) = fs.free_space(dir) else { return };
         let Ok(listing) = DataDirectoryListing::scan(&**fs, dir) else { return };
-        let size = |name: String| fs.size(&dir.join(name)).unwrap_or(0);
-        let last = listing.snapshots.last();
-        let is_after = |closed: &&ClosedName| last.is_none_or(|last| closed.last > last.index);
-        let log: u64 = listing.closed.iter().filter(is_after).map(|closed| size(closed.to_string())).sum();
-        let least = last.map_or(0, |last| size(last.to_string())) + SNAPSHOT_SPACE_LEFT;
+        let (last, log) = snapshot_and_log_bytes(&**fs, dir, &listing);
+        let least = last + SNAPSHOT_SPACE_LEFT;
         let usual = *segment_size as u64;
-        let last = least - SNAPSHOT_SPACE_LEFT;
-        if self.next_size() == *segment_size {
-            if (least..least + log + 2 * usual).contains(&free) {
-                on_event(StoreEvent::SnapshotUrgent);
-            }
+        let is_urgent = if self.next_size() == *segment_size {
+            (least..least + log + 2 * usual).contains(&free)
         } else if free < last {
             jobs.send(SnapshotJob::AwaitSpace { free });
-        } else if free < last + log + usual && log >= SMALL_SEGMENT_BYTES as u64 {
+            false
+        } else {
             // Small segments hold no reserve of space, so even the largest entry must fit in the free space.
+            free < last + log + usual && log >= SMALL_SEGMENT_BYTES as u64
+        };
+        let newest = listing.snapshots.last().copied();
+        let is_repetition = self.urged_at.is_some_and(|(newest_then, free_then)| {
+            newest_then == newest && free_then.abs_diff(free) < free_then / URGE_AGAIN_PART
+        });
+        if is_urgent && !is_repetition {
+            self.urged_at = Some((newest, free));
             on_event(StoreEvent::SnapshotUrgent);
         }
         // Each check lists the directory, so a check after every segment of a long log would take quadratic

@@ -224,9 +224,46 @@ fn a_snapshot_is_urgent_if_it_fits_but_not_with_the_log_after_it_and_two_segment
     let ample = least + 400 + 2 * ODD_SIZE as u64;
     for (free, is_urgent) in [(least - 1, false), (least, true), (ample - 1, true), (ample, false)] {
         fs.set_space(free);
+        worker.urged_at = None;
         worker.check_space_for_snapshot();
         assert_eq!(events.try_recv().ok(), is_urgent.then_some(StoreEvent::SnapshotUrgent), "{free}");
     }
+}
+
+#[test]
+fn an_urgent_snapshot_that_has_not_succeeded_is_not_requested_after_every_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    let fs = TestFs::new();
+    let create = |name: &str, size| std::fs::File::create(dir.path().join(name)).unwrap().set_len(size);
+    create(&format!("{:016}-{:016}", 1, 9), 900 << 20).unwrap();
+    let (mut worker, events) = worker(&fs, &dir);
+    let mut is_urged = |free_mib: u64| {
+        fs.set_space(free_mib << 20);
+        worker.check_space_for_snapshot();
+        events.try_recv().is_ok()
+    };
+    assert_eq!([800, 792, 701, 700, 692].map(&mut is_urged), [true, false, false, true, false]);
+    create("snapshot-1-6-1", 1000).unwrap();
+    create("snapshot-1-6-1.meta", 8).unwrap();
+    assert!(is_urged(684), "the last request has succeeded");
+}
+
+#[test]
+fn the_space_of_a_closed_segment_does_not_end_a_shortage() {
+    let dir = tempfile::tempdir().unwrap();
+    let fs = TestFs::new();
+    let (mut worker, events) = worker(&fs, &dir);
+    let mut prepare = |has_closed_current| {
+        worker.shared.state.lock().lacks_current = has_closed_current;
+        let prepared = worker.prepare();
+        worker.note_prepared(prepared);
+        events.try_recv().ok()
+    };
+    assert_eq!(prepare(false), None);
+    fs.no_space(&["allocate"], 1);
+    assert!(matches!(prepare(false), Some(StoreEvent::SpaceLow { .. })));
+    assert_eq!(prepare(true), None, "the next append would take the second spare");
+    assert_eq!(prepare(true), Some(StoreEvent::SpaceBack));
 }
 
 #[test]

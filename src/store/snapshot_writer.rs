@@ -31,7 +31,7 @@
 //!
 //! On a full disk, only the newest snapshot and the log after it are kept. Otherwise the old files could keep
 //! the disk full forever: no entry could be written, so no further snapshot would become due, so nothing
-//! would be removed.
+//! would be removed. The same files are removed if a snapshot from the leader does not fit beside them.
 
 use super::compaction::CompactionRequest;
 use super::directory::DataDirectoryLock;
@@ -53,7 +53,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -66,6 +66,9 @@ const SNAPSHOT_SPACE_CHECK_MS: u64 = 20;
 /// Interval in milliseconds at which a snapshot is requested again while the disk is full, or while file
 /// descriptors or memory are short.
 const SNAPSHOT_RETRY_MS: u64 = 1000;
+
+/// On a full disk, this many bytes of closed segments are worth a snapshot of any size.
+const FREED_BYTES_MIN: u64 = SMALL_SEGMENT_BYTES as u64 / 2;
 
 /// The maximum number of steps in which a removed snapshot is shrunk. Each step costs a sync, and other jobs
 /// wait meanwhile.
@@ -111,6 +114,8 @@ pub(super) enum SnapshotJob {
     Remove(FileToRemove),
     /// The disk is full: removes everything but the newest snapshot and the log after it.
     FreeSpace,
+    /// A snapshot from the leader has not fitted: frees space as on a full disk.
+    MakeRoom,
     /// A snapshot would not fit in `free` bytes. Watches the free space as if a snapshot had just failed, and
     /// reports when more is available.
     AwaitSpace {
@@ -245,7 +250,15 @@ impl SnapshotWriter {
                 }
                 SnapshotJob::Open { index, reply } => reply(self.open_guarded(index)),
                 SnapshotJob::Remove(file) => drop(file),
-                SnapshotJob::FreeSpace => self.free_space(),
+                SnapshotJob::FreeSpace => {
+                    if self.is_full.load(Ordering::Relaxed) {
+                        self.free_space();
+                    }
+                }
+                SnapshotJob::MakeRoom => {
+                    self.free_space();
+                    self.check_space();
+                }
                 SnapshotJob::AwaitSpace { free } => {
                     self.space_at_failure.get_or_insert(free.max(1));
                 }
@@ -297,7 +310,10 @@ impl SnapshotWriter {
     /// snapshot allows the log since the last snapshot to be removed.
     fn check_space(&mut self) {
         let Some(space_at_failure) = self.space_at_failure else {
-            return (self.on_event)(StoreEvent::SnapshotUrgent);
+            if self.would_snapshot_free_space() {
+                (self.on_event)(StoreEvent::SnapshotUrgent);
+            }
+            return;
         };
         // Require a gain in proportion to the space that was free. A small disk may never gain as much as a
         // large disk, and new spare segments take a part of any gain.
@@ -307,6 +323,14 @@ impl SnapshotWriter {
             self.space_at_failure = None;
             (self.on_event)(StoreEvent::SnapshotSpaceBack);
         }
+    }
+
+    /// Whether enough log follows the newest snapshot to be worth another one. A follower with a full disk
+    /// still stores entries in its spare segments, and must not rewrite its data for each of them.
+    fn would_snapshot_free_space(&self) -> bool {
+        let Ok(listing) = DataDirectoryListing::scan(&*self.fs, &self.dir) else { return true };
+        let (snapshot_bytes, log_bytes) = snapshot_and_log_bytes(&*self.fs, &self.dir, &listing);
+        log_bytes >= snapshot_bytes.min(FREED_BYTES_MIN)
     }
 
     /// Stores a snapshot, and reports the result as an event. Returns whether the snapshot was stored.
@@ -396,14 +420,14 @@ impl SnapshotWriter {
             || self.fs.free_space(&self.dir).is_some_and(|free| free < needed)
     }
 
-    /// If the disk is still full, removes everything but the newest snapshot and the log after it. That
-    /// snapshot is verified first: if it is damaged, the older files are the last good copy and must stay.
+    /// Removes everything but the newest snapshot and the log after it. That snapshot is verified first: if
+    /// it is damaged, the older files are the last good copy and must stay.
     fn free_space(&mut self) {
         let Ok(listing) = DataDirectoryListing::scan(&*self.fs, &self.dir) else { return };
         let Some(newest) = listing.snapshots.last().copied() else { return };
         let has_older =
             listing.snapshots.len() > 1 || listing.closed.iter().any(|it| it.last <= newest.index);
-        if self.is_full.load(Ordering::Relaxed) && has_older && self.is_intact(newest, &listing) {
+        if has_older && self.is_intact(newest, &listing) {
             self.remove_old_files(newest.index, 1, 0);
         }
     }
@@ -557,6 +581,15 @@ impl SnapshotWriter {
         let name = name.ok_or_else(|| Error::Disk(format!("there is no snapshot at {index} any more")))?;
         snapshot::open(&*self.fs, &self.dir, *name).map_err(|error| Error::Disk(error.to_string()))
     }
+}
+
+/// Returns the size in bytes of the newest snapshot in `listing`, and that of the closed segments which this
+/// snapshot does not cover.
+pub(super) fn snapshot_and_log_bytes(fs: &dyn Fs, dir: &Path, listing: &DataDirectoryListing) -> (u64, u64) {
+    let size = |name: String| fs.size(&dir.join(name)).unwrap_or(0);
+    let newest = listing.snapshots.last();
+    let uncovered = listing.closed.iter().filter(|it| newest.is_none_or(|newest| it.last > newest.index));
+    (newest.map_or(0, |newest| size(newest.to_string())), uncovered.map(|it| size(it.to_string())).sum())
 }
 
 #[cfg(test)]

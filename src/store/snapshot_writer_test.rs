@@ -156,7 +156,7 @@ fn a_full_disk_keeps_only_the_newest_snapshot_and_the_log_after_it() {
     fs.no_space(&["allocate"], usize::MAX);
     (14..17).for_each(|index| running.store.append(Index(index), vec![entry(index)], Seq(index)));
     while !matches!(running.wait(), StoreEvent::SpaceLow { .. }) {}
-    // As long as the disk is full, the next snapshot is due as soon as it contains anything new.
+    // As long as the disk is full, the next snapshot is due as soon as it would free a segment.
     while running.wait() != StoreEvent::SnapshotUrgent {}
     let found = listing(dir.path());
     assert!(found.closed.iter().all(|closed| closed.first > Index(12)), "{:?}", found.closed);
@@ -193,6 +193,37 @@ fn a_full_disk_keeps_the_older_files_if_the_newest_snapshot_is_damaged() {
     let found = listing(dir.path());
     assert_eq!((found.closed[0].first, found.snapshots.len()), (Index(1), 2));
     fs.free();
+}
+
+#[test]
+fn a_snapshot_of_the_leader_that_does_not_fit_displaces_the_older_files_and_the_log() {
+    let dir = directory();
+    let mut running = start(Arc::new(Disk), dir.path());
+    for index in [6, 12] {
+        running.append_to(index);
+        running.snapshot(index, 100);
+    }
+    running.append_to(16);
+    while listing(dir.path()).closed.last().unwrap().last < Index(15) {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    running.store.spools().make_room();
+    assert_eq!(running.wait(), StoreEvent::SnapshotUrgent);
+    let found = listing(dir.path());
+    assert_eq!((found.closed[0].first, found.snapshots.len()), (Index(13), 1));
+}
+
+#[test]
+fn a_full_disk_gets_no_snapshot_that_would_free_almost_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let create = |name: &str, size| std::fs::File::create(dir.path().join(name)).unwrap().set_len(size);
+    create("snapshot-1-6-1", 5 << 20).unwrap();
+    create("snapshot-1-6-1.meta", 8).unwrap();
+    let writer = snapshot_writer(&TestFs::new(), dir.path());
+    for (log_bytes, is_worth) in [(FREED_BYTES_MIN - 1, false), (FREED_BYTES_MIN, true)] {
+        create(&format!("{:016}-{:016}", 7, 9), log_bytes).unwrap();
+        assert_eq!(writer.would_snapshot_free_space(), is_worth);
+    }
 }
 
 #[test]

@@ -62,6 +62,12 @@ impl Spools {
         let writer = ContentWriter::for_received(sink, compression, size).map_err(|e| file.failed(&e))?;
         Ok(UnfinishedSpool { writer, file })
     }
+
+    /// Frees as much space as possible for the leader's next attempt, after a snapshot has not fitted. Does
+    /// not wait.
+    pub fn make_room(&self) {
+        self.0.jobs.send(SnapshotJob::MakeRoom);
+    }
 }
 
 /// The temporary file of a snapshot that is still being received.

@@ -504,8 +504,8 @@ impl LogWriter {
         header.copy_from_slice(&FORMAT.to_le_bytes());
         let mut spare = self.segments.take()?;
         // Skip spare segments that somebody has deleted. Only those that were already prepared can be
-        // affected, so `SPARE_SEGMENTS` retries are enough.
-        for _ in 0..SPARE_SEGMENTS {
+        // affected, and there are at most `SPARE_SEGMENTS + 1` of them.
+        for _ in 0..=SPARE_SEGMENTS {
             if self.fs.size(&self.path_of(&spare)).is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
                 spare = self.segments.take()?;
             }

@@ -343,6 +343,11 @@ impl PageStore {
         self.0.is_some()
     }
 
+    /// Returns whether the last attempt to move pages to the scratch file has failed.
+    pub fn has_full_disk(&self) -> bool {
+        self.0.as_ref().is_some_and(|file| file.has_failed.load(Ordering::Relaxed))
+    }
+
     /// Wakes [`Vfs::wait_for_pages`], so that the node calls [`Vfs::move_pages`]. Does nothing outside disk
     /// mode.
     pub fn request_move(&self) {

@@ -132,6 +132,17 @@ pub enum DifferenceError {
     Io(#[from] io::Error),
 }
 
+/// Keeps the kind of an I/O error, by which the node recognises a full disk.
+impl From<DifferenceError> for io::Error {
+    fn from(error: DifferenceError) -> io::Error {
+        match error {
+            DifferenceError::Io(error) => error,
+            DifferenceError::Snapshot(SnapshotError::NoPlace(kind, _)) => io::Error::new(kind, error),
+            _ => io::Error::other(error),
+        }
+    }
+}
+
 impl From<Truncated> for DifferenceError {
     fn from(_: Truncated) -> DifferenceError {
         DifferenceError::Malformed("a catalog that is cut off")
@@ -551,7 +562,7 @@ impl Assembly {
             // in memory.
             let first = self.pages.len().saturating_sub(STORED_PAGES).max(1);
             let stored = self.store.take(&mut self.pages[first..]);
-            stored.map_err(|error| SnapshotError::NoPlace(error.to_string()))?;
+            stored.map_err(|error| SnapshotError::NoPlace(error.kind(), error.to_string()))?;
         }
         if is_last {
             self.databases.push((name.clone(), DatabaseImage::new(std::mem::take(&mut self.pages))));

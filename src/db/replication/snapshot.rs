@@ -71,8 +71,8 @@ pub enum SnapshotError {
     #[error("{0}")]
     Unreadable(String),
     /// In disk mode, the pages cannot be written to the scratch file.
-    #[error("cannot write the databases to the disk, where disk mode keeps them: {0}")]
-    NoPlace(String),
+    #[error("cannot write the databases to the disk, where disk mode keeps them: {1}")]
+    NoPlace(io::ErrorKind, String),
     /// The name of a database is too long.
     #[error("snapshot has a name of more than {DATABASE_NAME_MAX} bytes at byte {offset}")]
     Name {
@@ -281,7 +281,7 @@ impl SnapshotDecoder<'_> {
     /// In disk mode, moves `pages` to the scratch file. The caller must not pass the first page of a
     /// database, which has to stay in memory.
     fn store(&self, pages: &mut [VfsPage]) -> Result<(), SnapshotError> {
-        self.store.take(pages).map_err(|error| SnapshotError::NoPlace(error.to_string()))
+        self.store.take(pages).map_err(|error| SnapshotError::NoPlace(error.kind(), error.to_string()))
     }
 
     fn database(&mut self) -> Result<(Bytes, DatabaseImage), SnapshotError> {

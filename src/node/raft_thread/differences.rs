@@ -138,11 +138,11 @@ impl DifferenceRequester for Receiving {
     }
 
     fn accept(&mut self, answer: &[u8]) -> io::Result<Vec<Vec<u8>>> {
-        self.assembly.accept(answer, &mut self.file).map_err(io::Error::other)
+        self.assembly.accept(answer, &mut self.file).map_err(io::Error::from)
     }
 
     fn finish(self: Box<Self>) -> io::Result<SnapshotData> {
-        let (snapshot, figures) = self.assembly.finish().map_err(io::Error::other)?;
+        let (snapshot, figures) = self.assembly.finish()?;
         Ok(SnapshotData::new(Assembled { file: self.file.0.finish()?, snapshot, figures }))
     }
 }

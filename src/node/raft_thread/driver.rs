@@ -24,6 +24,7 @@ use super::rejoin::Rejoining;
 use crate::config::{APPLY_RETRY_MS, LEASE_MS_MAX, START_CAMPAIGN_DELAY_MS};
 use crate::db::{DatabaseRegistry, Resources, Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
+use crate::net::receive::ReceiveEnd;
 use crate::node::fault::FailStop;
 use crate::node::follower_reads::Publisher;
 use crate::node::joint_stop::ConnectedServers;
@@ -37,6 +38,7 @@ use crate::node::session::log_reader::{LogRequest, LogSource};
 use crate::node::settings::{Bootstrap, NodeSettings};
 use crate::raft::{Index, PeerIdentity, Raft, Start, Term, Time};
 use crate::store;
+use crate::vfs::lacks_space;
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -595,7 +597,10 @@ impl Driver {
                 let leader = peer.id;
                 if let Some(problem) = problem {
                     self.sources.receivers.warn_unusable(&peer, &problem.to_string());
-                    self.ports.watcher.closed_unusable(leader, &problem);
+                    self.ports.watcher.refused(leader, problem.to_string());
+                    if matches!(&problem, ReceiveEnd::NotStored { error, .. } if lacks_space(error)) {
+                        self.ports.on_unfitting_snapshot()();
+                    }
                 }
                 match self.sources.receivers.remove(number, &peer) {
                     true => {

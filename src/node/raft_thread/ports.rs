@@ -13,7 +13,7 @@ use super::applier::{Applier, ReplyTo};
 use super::differences::Assembled;
 use crate::config::DISK_QUEUE_BYTES_MAX;
 use crate::db::difference::DifferenceSource;
-use crate::db::{self, Snapshot};
+use crate::db::{self, Snapshot, SnapshotError};
 use crate::net::peer::{Peers, Recipient};
 use crate::node::membership::Membership;
 use crate::node::membership::split_brain;
@@ -30,7 +30,7 @@ use crate::raft::{
     Term,
 };
 use crate::store::{self, Spooled, Store, StoredSnapshot};
-use crate::vfs::PageStore;
+use crate::vfs::{PageStore, lacks_space};
 use crate::wire::raft::{Encoded, encode, encode_difference};
 use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -119,6 +119,17 @@ impl NodePorts {
             let snapshot = snapshot.unwrap_or_else(|_| Err("the thread that read it panicked".into()));
             let _ = reads.send(ReplicaEvent::SnapshotReread(snapshot));
         });
+    }
+
+    /// Returns the callback for a snapshot from the leader that has not fitted on the disk. The callback
+    /// records that the disk is full, and lets the store free space for the leader's next attempt.
+    pub(super) fn on_unfitting_snapshot(&self) -> impl Fn() + Send + use<> {
+        let records = self.watcher.records().clone();
+        let spools = self.store.spools();
+        move || {
+            records.note_snapshot_fit(false);
+            spools.make_room();
+        }
     }
 
     /// Returns the callback with which the store delivers log entries that it has read for the server `to`. A
@@ -262,11 +273,15 @@ impl Ports<Applier> for NodePorts {
             Arc::default(),
             content.size(),
         );
+        let on_unfitting = self.on_unfitting_snapshot();
         tokio::task::spawn_blocking(move || {
             let read = || {
                 let inner = content.open().map_err(|e| e.to_string())?;
                 let inner = MeteredReader { inner, done: meter.done.clone() };
                 let snapshot = Snapshot::read_into(&pages, &mut WhileRunning { inner, stopped });
+                if matches!(snapshot, Err(SnapshotError::NoPlace(kind, _)) if lacks_space(&kind.into())) {
+                    on_unfitting();
+                }
                 let snapshot = snapshot.map_err(|e| e.to_string())?;
                 snapshot.check().map_err(|e| e.to_string())?;
                 Ok(snapshot)

@@ -56,6 +56,7 @@ pub struct MeteredSpools {
 impl SpoolSource for MeteredSpools {
     fn begin(&self, size: u64) -> io::Result<Box<dyn SnapshotSpool>> {
         let inner = self.inner.begin(size)?;
+        self.records.note_snapshot_began();
         let meter = self.records.begin_loading(LoadPhase::ReceivingSnapshot, Arc::default(), size);
         Ok(Box::new(MeteredSpool { inner, meter }))
     }

@@ -100,8 +100,10 @@ pub struct NodeRecords {
     view: Mutex<Arc<RaftView>>,
     polled_cluster: Mutex<Option<Arc<PolledCluster>>>,
     leaving_since: Mutex<Option<Instant>>,
-    /// Time at which the leader's snapshot last did not fit on the disk, unless a later snapshot has fitted.
-    snapshot_refused_at: Mutex<Option<Instant>>,
+    /// Time at which the latest snapshot from the leader began to arrive.
+    snapshot_began_at: Mutex<Option<Instant>>,
+    /// Time until which a snapshot from the leader that did not fit makes the disk count as full.
+    snapshot_refused_until: Mutex<Option<Instant>>,
     /// Time at which log entries last did not fit on the disk.
     entries_refused_at: Mutex<Option<Instant>>,
 }

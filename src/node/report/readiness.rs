@@ -21,10 +21,16 @@ impl NodeRecords {
     /// whether the node has halted.
     pub fn why_not_ready(&self) -> Option<NotReady> {
         let polled_cluster = self.polled_cluster();
-        match self.loading() {
+        let reason = match self.loading() {
             Some(progress) if polled_cluster.is_none() => Some(NotReady::Loading(progress)),
             _ => obstacle(&self.view(), polled_cluster.as_deref(), Time(clock_ms())).map(NotReady::Other),
+        };
+        if reason.is_some() && self.lacks_room_for_snapshot() {
+            return Some(NotReady::Other(
+                "the disk of this server is too full for the cluster's data".into(),
+            ));
         }
+        reason
     }
 }
 

@@ -24,12 +24,10 @@ use super::progress::{ByteMeter, LoadPhase};
 use super::{NodeRecords, RaftView, RepairState, events, loss_alarm};
 use crate::config::{PEERS_MAX, PROBLEM_SIZE_MAX};
 use crate::net::peer::Peers;
-use crate::net::receive::ReceiveEnd;
 use crate::node::session::log_reader::LogSource;
 use crate::raft::message::Message;
 use crate::raft::{CatchUp, ConfiguredServer, Output, PeerIdentity, Raft, Replication, ServerId, Time};
 use crate::store;
-use std::io::ErrorKind;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -175,19 +173,6 @@ impl Watcher {
         if self.view.configuration.contains(from) {
             self.view.elections.note_problem(from, problem);
         }
-    }
-
-    /// Records that a connection of the server `from` has ended with a message that cannot be used.
-    pub fn closed_unusable(&mut self, from: ServerId, end: &ReceiveEnd) {
-        if let ReceiveEnd::NotStored { error, .. } = end {
-            if matches!(
-                error.kind(),
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge
-            ) {
-                self.records.note_snapshot_fit(false);
-            }
-        }
-        self.refused(from, end.to_string());
     }
 
     /// Updates the view and the journal for one output of the Raft core.

@@ -8,7 +8,8 @@
 //! Every second, the task checks which servers are online ([`super::health`]), computes the next role change
 //! ([`super::rules`]), and asks the Raft thread to commit that change. A promotion can take minutes while
 //! the server catches up. So the task keeps checking the servers meanwhile, and makes a new plan if a server
-//! fails or returns, if a stand-by becomes ready or late, or if somebody else changes the configuration.
+//! fails or returns, if a disk fills, if a stand-by becomes ready or late, or if somebody else changes the
+//! configuration.
 //!
 //! When the targets are met, the task *rebalances*: it moves votes to other failure domains and to servers
 //! with a lower weight, and the leadership to the voter with the lowest weight. It also moves both away from
@@ -235,7 +236,8 @@ impl RoleManagement {
                     change
                 }
                 Some(RoleStep::Transfer(id) | RoleStep::ReplaceLeader(id)) => {
-                    return self.move_leadership(id, earlier_writers, seen).await;
+                    let outdated = self.until_outdated(&configured, &servers);
+                    return self.move_leadership(id, earlier_writers, seen, outdated).await;
                 }
             };
             has_changed = true;
@@ -262,14 +264,19 @@ impl RoleManagement {
         }
     }
 
-    /// Waits until the configuration differs from `configured`, or a health check finds other servers online
-    /// or other stand-bys ready than `examined` has.
+    /// Waits until the configuration differs from `configured`, or a health check finds other servers online,
+    /// other disks full or other successors ready than `examined` has. The successors are the stand-bys, and
+    /// also the voters while this leader's disk is full.
     async fn until_outdated(&self, configured: &[ConfiguredServer], examined: &[ExaminedServer]) {
-        let states = |servers: &[ExaminedServer]| -> Vec<(bool, bool)> {
+        let states = |servers: &[ExaminedServer]| -> Vec<(bool, bool, bool)> {
             let view = self.shared.records.view();
+            let own = self.shared.membership.own_id();
+            let is_full = servers.iter().any(|one| one.checked.id == own && one.report.has_full_disk);
             let state = |one: &ExaminedServer| {
-                let is_standby = one.checked.role == RaftRole::Standby;
-                (one.checked.online.is_some(), is_standby && one.is_ready(&view, clock_ms()))
+                let role = one.checked.role;
+                let is_successor = role == RaftRole::Standby || role == RaftRole::Voter && is_full;
+                let is_ready = is_successor && one.is_ready(&view, clock_ms());
+                (one.checked.online.is_some(), one.report.has_full_disk, is_ready)
             };
             servers.iter().map(state).collect()
         };
@@ -335,7 +342,8 @@ impl RoleManagement {
     }
 
     /// Transfers the leadership to the server `id` at a moment without open write transactions, and promotes
-    /// the server first if it is no voter. Leaves the transfer to a later round if there is no such moment.
+    /// the server first if it is no voter. Leaves the transfer to a later round if there is no such moment,
+    /// or if `outdated` completes during the promotion.
     ///
     /// Creating that moment delays all writers until the open transactions have ended. So nothing is tried
     /// while one of `earlier_writers`, the transactions of the previous round, is still open.
@@ -344,6 +352,7 @@ impl RoleManagement {
         id: ServerId,
         earlier_writers: Option<OpenWriters>,
         seen: &mut LeaderObservations,
+        outdated: impl Future<Output = ()>,
     ) {
         let resources = &self.shared.resources;
         if self.has_full_disk() {
@@ -361,7 +370,12 @@ impl RoleManagement {
         if !servers.iter().any(|server| server.id == id && server.role == RaftRole::Voter) {
             // If the transfer does not follow, the next round demotes the surplus voter again.
             self.note_move(id, EventTopic::Vote);
-            if self.assign(RoleChange { id, role: RaftRole::Voter }).await.is_err() {
+            let is_promoted = tokio::select! {
+                biased;
+                assigned = self.assign(RoleChange { id, role: RaftRole::Voter }) => assigned.is_ok(),
+                () = outdated => false,
+            };
+            if !is_promoted {
                 return;
             }
         }

@@ -287,3 +287,13 @@ fn a_leader_with_a_full_disk_gives_way_to_a_heavier_voter_that_is_ready() {
     assert_eq!(step(in_backoff, FIT), Some(RoleStep::Transfer(ServerId(2))));
     assert_eq!(next_step(&members, &[FULL, FIT, FIT], THREE, ServerId(1)), None, "the leadership returns");
 }
+
+#[test]
+fn a_leader_with_a_full_disk_gives_way_before_it_replaces_a_failed_voter() {
+    let mut members = cluster(&[(Voter, 0, 0), (Voter, 0, 0), (Voter, 0, 0), (Standby, 0, 0)]);
+    members[2].online = None;
+    let step = |leader, voter| next_step(&members, &[leader, voter, FIT, LOADING], THREE, ServerId(0));
+    assert_eq!(step(FULL, FIT), Some(RoleStep::Transfer(ServerId(1))));
+    assert_eq!(step(FIT, FIT), Some(RoleStep::Required(change(3, Voter))));
+    assert_eq!(step(FULL, FULL), Some(RoleStep::Required(change(3, Voter))), "no voter has space");
+}

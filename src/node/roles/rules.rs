@@ -8,6 +8,9 @@
 //! [`successors`] and [`next_leaders`] choose who replaces a server that is about to stop, in a handover and
 //! in `dqlite drain`. All are pure functions, and all rank the servers in the same way.
 //!
+//! A leader whose disk is full must refuse all writes. So it passes the leadership to a ready voter before it
+//! does anything else, because a promotion can take hours.
+//!
 //! # Planning the roles
 //!
 //! The plan gives each server the role that it should finally have:
@@ -44,13 +47,12 @@
 //! the voters, and the loss of that domain stops the cluster. So when the plan has nothing left to do,
 //! [`next_step`] looks for one of these moves, in this order:
 //!
-//! 1. A leader whose disk is full passes the leadership to a ready voter, because it must refuse all writes.
-//! 2. A server replaces a voter whose disk is full.
-//! 3. A server replaces a voter whose domain has at least two voters more than the server's own domain.
-//! 4. A server replaces a voter with a higher weight, if the voters are then spread as evenly as before.
-//! 5. A spare replaces a stand-by whose domain has at least two stand-bys more than the spare's own domain.
-//! 6. The leadership goes to the voter with the lowest weight, if that is lower than the leader's weight.
-//! 7. Rule 4 applies to the leader itself, whose replacement gets both a vote and the leadership.
+//! 1. A server replaces a voter whose disk is full.
+//! 2. A server replaces a voter whose domain has at least two voters more than the server's own domain.
+//! 3. A server replaces a voter with a higher weight, if the voters are then spread as evenly as before.
+//! 4. A spare replaces a stand-by whose domain has at least two stand-bys more than the spare's own domain.
+//! 5. The leadership goes to the voter with the lowest weight, if that is lower than the leader's weight.
+//! 6. Rule 3 applies to the leader itself, whose replacement gets both a vote and the leadership.
 //!
 //! A replacement is only a promotion. The cluster then has one voter or stand-by too many, and the plan
 //! demotes the worst one. Every replacement thus leaves fewer voters with a full disk, or makes the spread
@@ -63,8 +65,8 @@
 //! is promoted, and S3 demoted. Then S5 is promoted, and S2 demoted.
 //!
 //! These moves are optional, so they must not reduce the number of failures that the cluster tolerates. The
-//! receiving server must have been ready for some time ([`Fitness`]), except that a full leader does not
-//! wait. For a better spread or a lower weight, a role moves only while all its holders are ready.
+//! receiving server must have been ready for some time ([`Fitness`]). For a better spread or a lower
+//! weight, a role moves only while all its holders are ready.
 //!
 //! # Keeping an offline voter
 //!
@@ -210,15 +212,15 @@ pub fn next_step(
     leader: ServerId,
 ) -> Option<RoleStep> {
     let placement = Placement { members, fitness, leader: position_with_quorum(members, leader)? };
+    if let Some(position) = placement.leader_with_space() {
+        return Some(RoleStep::Transfer(members[position].id));
+    }
     if let Some(change) = required_change(RolePlan::new(members, fitness), targets, leader) {
         if !placement.drops_needed_standby(change) {
             return Some(RoleStep::Required(change));
         }
     }
     let promote = |position: usize, role| RoleStep::Rebalance(RoleChange { id: members[position].id, role });
-    if let Some(position) = placement.leader_with_space() {
-        return Some(RoleStep::Transfer(members[position].id));
-    }
     if let Some(position) = placement.voter_with_space().or_else(|| placement.better_voter()) {
         return Some(promote(position, RaftRole::Voter));
     }

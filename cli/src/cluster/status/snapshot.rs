@@ -135,9 +135,13 @@ impl ClusterSnapshot {
         self.leader_row_of(member)?.lag
     }
 
-    /// Returns the progress of a member that responds and is loading its data.
+    /// Returns the progress of a member that responds and is loading its data. A member with a full disk is
+    /// not loading, although the leader keeps trying to send it the data.
     pub fn loading_of(&self, member: &SurveyedMember) -> Option<ServerLoading> {
         member.view()?;
+        if self.has_full_disk(member) {
+            return None;
+        }
         ServerLoading::of(self.status_of(member), self.leader_row_of(member))
     }
 
