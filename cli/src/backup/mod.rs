@@ -36,6 +36,6 @@ pub mod restore_to_file;
 pub mod signals;
 mod storage;
 pub mod time;
-mod unlinked_file;
+pub mod unlinked_file;
 
 pub use storage::temporary;

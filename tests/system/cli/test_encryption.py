@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from cluster import wait_for
+from cluster import PATIENCE_S, wait_for
 from harness.backups import DUMP, with_certificates
 from harness.manual import blocks
 
@@ -226,3 +226,33 @@ def test_plain_data_has_no_name_in_tmpdir(servers, dqlite, run, stage, work):
         process = run.start(stage.program, *command, KEY, cwd=work, env=settings)
         assert wait_for("its end", process.poll) == -signal.SIGKILL, command
         assert not [file for file in temporary.rglob("*") if file.is_file() and file.stat().st_size], command
+
+
+# A program gets SIGKILL when it has written a page of the cluster's size with the word "secret".
+KILL_AT_FIRST_SECRET = r"""
+#define _GNU_SOURCE
+#include <signal.h>
+#include <string.h>
+#include <sys/uio.h>
+
+ssize_t pwrite64(int file, const void *bytes, size_t size, off64_t offset) {
+    ssize_t count = pwritev(file, &(struct iovec){(void *)bytes, size}, 1, offset);
+    if (size == 4096 && memmem(bytes, size, "secret", 6)) raise(SIGKILL);
+    return count;
+}
+"""
+
+
+@pytest.mark.parametrize("setting", ["page_size = 1024", "journal_mode = WAL"])
+def test_a_killed_restore_leaves_no_copy_of_its_file_in_tmpdir(servers, run, stage, work, setting):
+    temporary = work / "temporary"
+    temporary.mkdir()
+    (work / "kill.c").write_text(KILL_AT_FIRST_SECRET)
+    run("cc", "-shared", "-fPIC", "-o", work / "kill.so", work / "kill.c")
+    with closing(sqlite3.connect(work / "app.db")) as db:
+        db.executescript(f"PRAGMA {setting}; CREATE TABLE t AS SELECT 'secret' AS v")
+        restore = ["restore", *servers, "--from-file=app.db", "--to-database=c"]
+        settings = {"TMPDIR": temporary, "LD_PRELOAD": work / "kill.so"}
+        process = run.start(stage.program, *restore, cwd=work, env=settings)
+        assert process.wait(PATIENCE_S) == -signal.SIGKILL
+    assert not [file for file in temporary.rglob("*") if file.is_file() and b"secret" in file.read_bytes()]

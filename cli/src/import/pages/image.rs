@@ -12,8 +12,11 @@
 //!   copy of the state that the read transaction sees.
 //! * The file's page size is not 4096 bytes, the only size that a cluster supports. This module then makes a
 //!   copy with the backup API too, and converts that copy to 4096-byte pages with `VACUUM INTO`.
+//!
+//! The copies may hold the content of an encrypted backup. Each is unlinked before it gets any data, so that
+//! not even SIGKILL leaves that content on disk.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
@@ -25,6 +28,7 @@ use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::header::{HeaderPage, RawPage};
+use crate::backup::unlinked_file::{JournalMode, set_journal_mode};
 use crate::files::beside;
 use crate::import::source::SourceFile;
 use crate::output::progress::ProgressLine;
@@ -73,12 +77,12 @@ impl FilePages {
         // With an empty or absent WAL, the read transaction of `source` keeps others from writing to the file
         // itself. In WAL mode it blocks checkpoints, and with a rollback journal it holds a shared lock.
         let log = beside(&path.canonicalize().unwrap_or_else(|_| path.into()), "-wal");
-        let has_log = match std::fs::metadata(log) {
+        let has_log = match fs::metadata(log) {
             Ok(log) => log.len() > 0,
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         };
         if page_size as usize == PAGE_SIZE && !has_log {
-            return Ok(FilePages::read(path, page_count, None)?);
+            return Ok(FilePages::read(File::open(path)?, page_count, None)?);
         }
         let no_copy = |error: &dyn std::fmt::Display| {
             let place = std::env::temp_dir();
@@ -87,13 +91,14 @@ impl FilePages {
         let _progress = ProgressLine::if_slow(&format!("copying {} to TMPDIR", source.name));
         let directory = tempfile::tempdir().map_err(|error| no_copy(&error))?;
         crate::interruption::remove_on_signal(directory.path().into())?;
-        let copy = directory.path().join("copy");
-        let converted = directory.path().join("converted");
-        back_up(&source.db, &copy).map_err(|error| no_copy(&error))?;
+        let copy = back_up(&source.db, &directory.path().join("copy"));
+        let (copy, reader) = copy.map_err(|error| no_copy(&error))?;
         if page_size as usize == PAGE_SIZE {
-            return FilePages::read(&copy, page_count, None).map_err(|error| no_copy(&error));
+            return FilePages::read(copy, page_count, None).map_err(|error| no_copy(&error));
         }
-        convert(&copy, &converted).map_err(|error| match error.sqlite_error_code() {
+        let converted = directory.path().join("converted");
+        let file = File::create_new(&converted).map_err(|error| no_copy(&error))?;
+        convert(&reader, &converted).map_err(|error| match error.sqlite_error_code() {
             Some(rusqlite::ErrorCode::Unknown) => anyhow!(
                 "they have {page_size} bytes each, and converting them needs your application's own SQLite \
                  ({error}). Run this in the application, and import the new file: PRAGMA page_size = \
@@ -103,11 +108,11 @@ impl FilePages {
         })?;
         let values = format!("PRAGMA page_size is {page_size} in the file, and {PAGE_SIZE} in the database");
         let note = format!("The page size is not carried over: {values}");
-        FilePages::read(&converted, None, Some(note)).map_err(|error| no_copy(&error))
+        FilePages::read(file, None, Some(note)).map_err(|error| no_copy(&error))
     }
 
-    fn read(path: &Path, size: Option<u32>, note: Option<String>) -> io::Result<FilePages> {
-        let file = Arc::new(File::open(path)?);
+    fn read(file: File, size: Option<u32>, note: Option<String>) -> io::Result<FilePages> {
+        let file = Arc::new(file);
         let mut header = HeaderPage([0; PAGE_SIZE]);
         file.read_exact_at(&mut header.0, 0)?;
         Ok(FilePages { file, window: Mutex::default(), size: size.unwrap_or(header.size()), header, note })
@@ -139,21 +144,38 @@ impl FilePages {
     }
 }
 
-/// Writes the state that `source` sees into a new SQLite file at `path`.
-fn back_up(source: &Connection, path: &Path) -> rusqlite::Result<()> {
-    let mut copy = Connection::open(path)?;
-    copy.execute_batch("PRAGMA journal_mode = OFF")?;
-    sqlite_file::back_up(source, &mut copy)?;
-    copy.close().map_err(|(_, error)| error)
+/// Writes the state that `source` sees into a new file at `path`, which it unlinks first. Returns the file,
+/// and a connection that can read it.
+fn back_up(source: &Connection, path: &Path) -> Result<(File, Connection)> {
+    let file = File::create_new(path)?;
+    let mut writer = Connection::open(path)?;
+    let reader = Connection::open(path)?;
+    writer.execute_batch("PRAGMA journal_mode = OFF")?;
+    fs::remove_file(path)?;
+    sqlite_file::back_up(source, &mut writer)?;
+    writer.close().map_err(|(_, error)| error)?;
+    // SQLite cannot open a WAL beside a file that has no name.
+    set_journal_mode(&file, JournalMode::Delete)?;
+    Ok((file, reader))
 }
 
-/// Copies the SQLite file `from` to `to`, with pages of [`PAGE_SIZE`] bytes. Unlike a plain VACUUM,
+/// Copies `db` into the empty file `to`, with pages of [`PAGE_SIZE`] bytes. Unlike a plain VACUUM,
 /// `VACUUM INTO` keeps the row ids.
-fn convert(from: &Path, to: &Path) -> rusqlite::Result<()> {
-    let db = Connection::open(from)?;
+fn convert(db: &Connection, to: &Path) -> rusqlite::Result<()> {
     // With `writable_schema`, SQLite tolerates views and triggers that it cannot parse. VACUUM copies them as
     // text.
     db.execute_batch("PRAGMA writable_schema = ON")?;
     db.execute_batch(&format!("PRAGMA synchronous = OFF; PRAGMA page_size = {PAGE_SIZE}"))?;
+    // SQLite opens the file during the statement, and needs its name until it has created the journal. That
+    // happens before the first row is copied, and the journal of an empty file holds no data.
+    let journal = beside(to, "-journal");
+    let mut named = Some(to.to_owned());
+    let unlink = move || {
+        if let Some(file) = named.take_if(|_| journal.exists()) {
+            let _ = fs::remove_file(file);
+        }
+        false
+    };
+    db.progress_handler(1, Some(unlink))?;
     db.execute("VACUUM INTO ?", [to.to_string_lossy()]).map(drop)
 }
