@@ -88,7 +88,8 @@ pub struct LinkArguments {
     #[arg(long)]
     refuse_copies: bool,
     /// If FILE is a SQLite database, copy its data into the cluster, and then replace FILE with the link
-    /// file. A copy of the original file is kept as FILE.before-dqlite. Stop the program that uses FILE first
+    /// file. A copy of the original file is kept beside it, for example as
+    /// app.db.before-dqlite.db. Stop the program that uses FILE first
     #[arg(long = "move")]
     moves: bool,
     /// Replace the link file FILE with an ordinary SQLite file that contains the current data of the linked

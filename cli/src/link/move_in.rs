@@ -7,7 +7,7 @@
 //!
 //! 1. Take SQLite's exclusive lock on the file, and hold it to the end, so that nobody can commit to the
 //!    file.
-//! 2. Make a local copy of the file, which remains as a backup under the name `FILE.before-dqlite`.
+//! 2. Make a local copy of the file, which remains as a backup under a name with `.before-dqlite`.
 //! 3. Upload that copy into the cluster, and verify the result.
 //! 4. Rename the link file over the original file.
 //!
@@ -39,7 +39,7 @@ use crate::output::progress::ProgressLine;
 use crate::restore::{ExistingContent, RestoreDestination};
 use crate::sqlite_file::Strictness;
 
-/// Suffix of the name of the local copy that is kept beside the link file.
+/// Part of the name of the local copy that is kept beside the link file.
 const KEPT: &str = ".before-dqlite";
 
 /// The parameters of `dqlite link --move`.
@@ -159,13 +159,16 @@ impl MoveIn<'_> {
         }
     }
 
-    /// Returns the first unused name among `FILE.before-dqlite`, `FILE.before-dqlite-2`, and so on.
+    /// Returns the first unused name among `app.db.before-dqlite.db`, `app.db.before-dqlite-2.db`, and so on.
+    /// The name begins and ends like the original, so that a web server's rule which hides `app.db*` or `*.db`
+    /// hides the copy too.
     fn name_of_copy(&self) -> PathBuf {
-        let mut name = beside(self.path, KEPT);
+        let suffix = self.path.extension().map_or(String::new(), |suffix| format!(".{}", suffix.display()));
+        let mut name = beside(self.path, &format!("{KEPT}{suffix}"));
         let mut number = 1;
         while name.symlink_metadata().is_ok() {
             number += 1;
-            name = beside(self.path, &format!("{KEPT}-{number}"));
+            name = beside(self.path, &format!("{KEPT}-{number}{suffix}"));
         }
         name
     }

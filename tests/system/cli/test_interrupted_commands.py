@@ -124,7 +124,7 @@ def test_a_move_that_fails_at_its_end_reports_the_state_of_the_database(serve, s
     send(blocker, "BEGIN IMMEDIATE;\n.print there\n")
     assert blocker.stdout.readline() == "there\n"
     move = start("link", *servers, "--timeout=10m", "--move", "app", "app.db")
-    wait_for("the copy", (work / "app.db.before-dqlite.partial").exists)
+    wait_for("the copy", (work / "app.db.before-dqlite.db.partial").exists)
     with open(work / "app.db", "rb"):
         blocker.communicate()
         assert "app.db was not moved. The database app keeps a copy of the file" in move.communicate()[0]
@@ -136,7 +136,7 @@ def test_a_link_without_its_link_marker_says_what_is_written(serve, dqlite, work
     write_file(work / "app.db", 1)
     (work / ".app.db.dqlite").mkdir()
     output = dqlite(*link, code=1)
-    assert "app.db.before-dqlite" in output
+    assert "app.db.before-dqlite.db" in output
     assert "it is a link now, but lacks its record" in output
     (work / ".app.db.dqlite").rmdir()
     dqlite(*link)
