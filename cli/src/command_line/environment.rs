@@ -10,12 +10,15 @@
 //! finds out which options were typed. [`attach`] then attaches the applicable variables to the clap
 //! definition for the second pass.
 //!
-//! A misspelt variable would be ignored silently, so [`unknown_variables`] produces warnings for such names.
+//! A misspelt variable would be ignored silently, so [`check_names`] looks for such names. It only warns,
+//! unless a service would run without the option that was meant, such as a backup without its key.
 
 use std::env;
 use std::ffi::OsString;
 
+use anyhow::{Result, bail};
 use clap::builder::BoolishValueParser;
+use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::output::printable;
@@ -99,12 +102,41 @@ fn variable_names(command: &Command) -> Vec<String> {
     own.chain(command.get_subcommands().flat_map(variable_names)).collect()
 }
 
-/// Returns a warning for each environment variable that looks like a dqlite variable, but is unknown.
-pub fn unknown_variables(definition: &Command, kind: ProcessKind) -> Vec<String> {
+/// Returns a warning for each environment variable that looks like a dqlite variable, but is unknown. Fails
+/// if the subcommand `command` is a service, and would run without the option that such a variable means.
+pub fn check_names(
+    definition: &Command,
+    command: &Command,
+    given: &ArgMatches,
+    kind: ProcessKind,
+) -> Result<Vec<String>> {
     let mut known = variable_names(definition);
     known.extend(OTHERS.iter().map(|name| name.to_string()));
-    let set = env::vars_os().filter(|(_, value)| !value.is_empty());
-    set.filter_map(|(name, _)| variable_warning(&name.to_string_lossy(), &known, kind)).collect()
+    let is_missing = |option: &&Arg| {
+        given.value_source(option.get_id().as_str()).is_none_or(|source| source == ValueSource::DefaultValue)
+    };
+    let missing: Vec<String> = command.get_arguments().filter(is_missing).filter_map(variable_name).collect();
+    let mut warnings = Vec::new();
+    for (name, _) in env::vars_os().filter(|(_, value)| !value.is_empty()) {
+        let name = name.to_string_lossy();
+        let Some(warning) = variable_warning(&name, &known, kind) else { continue };
+        if let Some(meant) = nearest(&name, &missing).filter(|_| kind == ProcessKind::Service) {
+            bail!("the variable {} is unknown. Rename it to {meant}, or unset it", printable(&name));
+        }
+        warnings.push(warning);
+    }
+    Ok(warnings)
+}
+
+/// Returns the variable among `names` that `name` is a near miss of.
+fn nearest<'a>(name: &str, names: &'a [String]) -> Option<&'a String> {
+    let upper = name.to_ascii_uppercase();
+    let distance = |known: &&String| strsim::osa_distance(&upper, known);
+    // Two changed letters turn a short word into an unrelated one, such as MODE into HOME.
+    let is_near = |known: &&String| distance(known) <= if known.len() <= "DQLITE_MODE".len() { 1 } else { 2 };
+    // Any name such as DQLITE_ENCRYPT_WITH counts, because a backup would be stored unencrypted.
+    let is_key = |known: &&String| upper.contains("CRYPT") && known.contains("CRYPT");
+    names.iter().filter(is_near).min_by_key(distance).or_else(|| names.iter().find(is_key))
 }
 
 /// Returns the warning for the variable `name`, if it needs one.
@@ -120,8 +152,7 @@ fn variable_warning(name: &str, known: &[String], kind: ProcessKind) -> Option<S
     if !upper.contains("DQLITE") || is_of_kubernetes || known.iter().any(|known| known == name) {
         return None;
     }
-    let distance = |known: &&String| strsim::osa_distance(&upper, known);
-    let meant = known.iter().min_by_key(distance).filter(|known| distance(known) <= 2);
+    let meant = nearest(name, known);
     let needs_warning = match kind {
         ProcessKind::Service => meant.is_some() || upper.starts_with("DQLITE_"),
         ProcessKind::Tool => meant.is_some(),

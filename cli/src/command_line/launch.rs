@@ -53,7 +53,7 @@ impl Invocation<'_> {
     fn prepare(&self, properties: Properties) -> Result<Launch> {
         let (command, given) = self.innermost();
         let Properties { cluster, unused, process } = properties;
-        let misspelt = environment::unknown_variables(self.definition, process.kind);
+        let misspelt = environment::check_names(self.definition, command, given, process.kind)?;
         for sentence in [unit_warnings::unlikely(command, given), misspelt].concat() {
             eprintln!("{}: {sentence}", program_name());
         }

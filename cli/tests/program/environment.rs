@@ -39,6 +39,31 @@ fn options_come_from_the_environment_and_the_command_line_wins() {
 }
 
 #[test]
+fn a_service_does_not_run_without_an_option_whose_variable_is_misspelt() {
+    let address = free_address().to_string();
+    let serve = ["serve", "--dir=/dev/null/node", "--address", &address];
+    let backup = ["backup", "-s", &address, "app", "/dev/null/copy"];
+    let mount = ["mount", "-s", &address, "/dev/null/mount"];
+    for (command, variable, meant) in [
+        (&serve[..], "DQLITE_CRET", Some("DQLITE_CERT")),
+        (&serve, "DQLITE_MEMORY_BUGDET", Some("DQLITE_MEMORY_BUDGET")),
+        (&backup, "DQLITE_ENCRYPTION_KY", Some("DQLITE_ENCRYPTION_KEY")),
+        (&backup, "DQLITE_ENCRYPTION_KEY_FILE", Some("DQLITE_ENCRYPTION_KEY")),
+        (&mount, "DQLITE_OWNRE", Some("DQLITE_OWNER")),
+        // An option that is given, one of another command, a removed one, and variables of other software.
+        (&serve, "DQLITE_ADRESS", None),
+        (&serve, "DQLITE_ENCRYPTION_KY", None),
+        (&serve, "DQLITE_HIDE_SQL", None),
+        (&serve, "DQLITE_PORT", None),
+        (&mount, "DQLITE_HOME", None),
+    ] {
+        let (code, output) = run(&[(variable, "1")], command);
+        let advice = output.split_once("Rename it to ").and_then(|(_, rest)| rest.split(',').next());
+        assert!(code != 0 && advice == meant, "{variable}: {output}");
+    }
+}
+
+#[test]
 fn serve_calls_every_setting_of_the_builder() {
     // `tls` is `tls_files` with fixed names, and `grant` includes `allow`. The others need code in the
     // process of the node.
