@@ -12,10 +12,22 @@ use tokio::net::TcpStream;
 
 use super::grants::{ConnectionGrant, Grants, RightsFindings};
 use super::stream::{ShownCertificate, Stream};
+use crate::wire::rights::Rights;
 
 /// Placeholder for the TLS configuration. No value of this type can exist.
 #[derive(Debug)]
 pub enum Tls {}
+
+/// Placeholder for the certificate of an open connection. No value of this type can exist.
+#[derive(Debug, Clone)]
+pub enum TrustWatch {}
+
+impl TrustWatch {
+    /// Completes when the certificate is no longer trusted.
+    pub async fn withdrawn(self, _: &Rights) {
+        match self {}
+    }
+}
 
 impl Tls {
     /// Always fails, because this build has no TLS.
@@ -30,6 +42,11 @@ impl Tls {
 
     /// Returns the rights that the node grants to the names in certificates.
     pub fn grants(&self) -> &Grants {
+        match *self {}
+    }
+
+    /// Applies changed files to open connections.
+    pub fn apply_to_open_connections(&self) -> Option<String> {
         match *self {}
     }
 

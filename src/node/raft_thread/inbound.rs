@@ -33,6 +33,7 @@ use super::differences::{ConnectionSpools, DifferenceOffer};
 use crate::cluster_id::record::IdRecord;
 use crate::config::{INBOUND_CONNECTIONS_MAX, INBOUND_MESSAGES_MAX, INBOUND_PER_SERVER_MAX};
 use crate::db::check_command;
+use crate::net::grants::ConnectionGrant;
 use crate::net::receive::{NotTaken, ReceiveEnd, SpoolSource, receive};
 use crate::net::stream::Detached;
 use crate::node::joint_stop::ConnectedServers;
@@ -62,6 +63,8 @@ pub struct Inbound {
     pub peer: PeerIdentity,
     /// The server's record of its cluster id, if it has sent one.
     pub record: Option<IdRecord>,
+    /// Says when the server's certificate has lost its rights.
+    pub grant: Box<ConnectionGrant>,
     /// Socket of the connection.
     pub stream: Detached,
     /// Bytes that were already read from the socket, but not processed.
@@ -313,7 +316,7 @@ struct InboundTask {
 /// Waits until the connection is admitted, and then reads its messages and queues them for
 /// [`Receivers::next`], until the connection closes.
 async fn receive_all(inbound: Inbound, connection: InboundTask) {
-    let Inbound { peer, record, stream, received, spools } = inbound;
+    let Inbound { peer, record, grant, stream, received, spools } = inbound;
     let connecting = ConnectingServer { server: &peer, record: record.as_ref() };
     let InboundTask { number, membership, large, snapshots, received_by, closing } = connection;
     let spools: Arc<dyn SpoolSource> =
@@ -352,6 +355,7 @@ async fn receive_all(inbound: Inbound, connection: InboundTask) {
         why = membership.await_refusal(connecting) => ReceiveEnd::Refused(why),
         ended = receiving => ended.unwrap_or_else(ReceiveEnd::from),
         _ = closing => ReceiveEnd::Closed,
+        () = grant.outdated() => ReceiveEnd::Closed,
         () = ending.notified() => ReceiveEnd::Refused("a more important message needs its place".into()),
     };
     large.remove(number);
@@ -428,7 +432,8 @@ mod tests {
         ours.set_nonblocking(true).unwrap();
         let stream = Detached::Unix(ours);
         let received = received.into();
-        receivers.add(Inbound { peer: peer(id), record: None, stream, received, spools });
+        let grant = Box::new(ConnectionGrant::ADMIN);
+        receivers.add(Inbound { peer: peer(id), record: None, grant, stream, received, spools });
         theirs
     }
 

@@ -35,10 +35,10 @@ use crate::db::{ClientState, WatchedClient};
 use crate::memory_budget::{Charge, MemoryBudget};
 use crate::net::client_socket::ClientSocket;
 use crate::net::framed::{ProtocolFrame, ReadBuffer, ReadOutcome};
+use crate::net::grants::ConnectionGrant;
 use crate::net::stream::{Detached, ShownCertificate, Stream};
 use crate::wire::frame::{FrameHeader, TooLarge};
 use crate::wire::handshake;
-use crate::wire::rights::Rights;
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::io;
@@ -140,7 +140,7 @@ pub struct ConnectedClient {
     /// Certificate of the client, if the connection is encrypted.
     pub certificate: Option<ShownCertificate>,
     /// Access rights of the client, which are fixed for the lifetime of the connection.
-    pub rights: Rights,
+    pub grant: ConnectionGrant,
     memory: RequestMemory,
     socket: ClientSocket,
     input: Mutex<ClientInput>,
@@ -258,13 +258,13 @@ enum MissingInput {
 }
 
 impl ConnectedClient {
-    /// Wraps an accepted connection. The client has all rights, unless [`ConnectedClient::with_rights`]
+    /// Wraps an accepted connection. The client has all rights, unless [`ConnectedClient::with_grant`]
     /// limits them.
     pub fn new(stream: Stream, memory: RequestMemory) -> ConnectedClient {
         ConnectedClient {
             address: stream.peer_address(),
             certificate: stream.shown_certificate(),
-            rights: Rights::ADMIN,
+            grant: ConnectionGrant::ADMIN,
             memory,
             socket: ClientSocket::new(stream),
             input: Mutex::default(),
@@ -276,8 +276,8 @@ impl ConnectedClient {
     }
 
     /// Replaces the client's access rights.
-    pub fn with_rights(self, rights: Rights) -> ConnectedClient {
-        ConnectedClient { rights, ..self }
+    pub fn with_grant(self, grant: ConnectionGrant) -> ConnectedClient {
+        ConnectedClient { grant, ..self }
     }
 
     /// Reads the first word of the connection, which contains the protocol version.

@@ -105,8 +105,8 @@ impl NodeWithoutRaft {
     /// Starts a session like [`NodeWithoutRaft::connect`], but with the given access rights.
     pub async fn connect_as(&self, access: Access, room: DescriptorHeadroom) -> TestClient {
         let (ours, theirs) = stream_pair();
-        let client =
-            ConnectedClient::new(ours, RequestMemory::new(Arc::default())).with_rights(access.into());
+        let client = ConnectedClient::new(ours, RequestMemory::new(Arc::default()))
+            .with_grant(crate::net::grants::ConnectionGrant::fixed(access.into()));
         tokio::spawn(gateway::serve(client, room, self.gateway.clone()));
         theirs.write_all(&Protocol::Current.encode()).await.unwrap();
         TestClient { stream: theirs, received: ReadBuffer::new() }

@@ -2,16 +2,22 @@
 
 import json
 import os
+import ssl
 import subprocess
 import time
+from contextlib import ExitStack
 from datetime import datetime
 from pathlib import Path
 
 import pytest
 
+from cluster import Client, text, tls_context, wait_for, word
+from harness import PATIENCE
 from harness.processes import succeeds
 
 DAY_S = 86400
+# The request with which a server introduces itself to another one.
+CONNECT = 11
 GO_SHELLS = [Path("/usr/bin/dqlite-go"), Path("/usr/bin/dqlite")]
 
 
@@ -161,8 +167,6 @@ def test_the_shell_of_go_dqlite_connects_with_both_kinds(dqlite, node):
 def test_a_new_client_works_before_and_after_the_cluster_changes_its_certificate(
     dqlite, node, work, verifies
 ):
-    from cluster import wait_for
-
     dqlite("certificate", "cluster")
     dqlite("certificate", "cluster", "--out", "next")
     old, new = ((work / f"{name}.crt").read_text() for name in ("cluster", "next"))
@@ -181,3 +185,64 @@ def test_a_new_client_works_before_and_after_the_cluster_changes_its_certificate
 
     wait_for("the new certificate", shows_new)
     assert dqlite(*servers, *files("app"), "app", "SELECT a FROM t") == "42\n"
+
+
+def is_closed(client):
+    """Whether the node has closed a connection, which sends nothing for this."""
+    client.socket.settimeout(0.05)
+    try:
+        return not client.socket.recv(1)
+    except TimeoutError:
+        return False
+    except OSError:
+        return True
+
+
+@pytest.fixture
+def connect(work):
+    """connect(address, name) opens a connection with the certificate of this name."""
+    with ExitStack() as stack:
+
+        def open_one(address, name):
+            tls = tls_context(work / f"{name}.crt", work / f"{name}.key")
+            # OpenSSL would try only the first of two authorities with the same name.
+            tls.verify_mode = ssl.CERT_NONE
+            client = stack.enter_context(Client(address, tls=tls))
+            client.leader()
+            return client
+
+        yield open_one
+
+
+def test_a_connection_ends_with_the_trust_in_its_certificate(dqlite, node, work, connect, free_address):
+    dqlite("certificate", "cluster")
+    dqlite("certificate", "cluster", "--out", "old")
+    own, old = ((work / f"{name}.crt").read_text() for name in ("cluster", "old"))
+    (work / "cluster.crt").write_text(own + old)
+    dqlite("certificate", "client", "kept")
+    dqlite("certificate", "client", "stolen", "-k", "old.key")
+    _, address = node("--allow", "kept=read-write,stolen=read-write")
+    admin, kept, old_admin, stolen, old_server = (
+        connect(address, name) for name in ("cluster", "kept", "old", "stolen", "old")
+    )
+    old_server.send(CONNECT, word(7) + text(free_address()))
+    stolen.open("app")
+    stolen.exec("BEGIN; DELETE FROM t")
+    time.sleep(1)
+    assert not any(map(is_closed, [old_admin, stolen, old_server]))
+    (work / "cluster.crt").write_text(own)
+    for client in old_admin, stolen, old_server:
+        wait_for("the end of a connection", lambda client=client: is_closed(client))
+    assert admin.leader()
+    kept.open("app")
+    kept.exec("UPDATE t SET a = a + 1")
+    assert kept.query("SELECT a FROM t") == [(43,)]
+
+
+def test_a_connection_ends_when_its_certificate_expires(dqlite, node, connect):
+    dqlite("certificate", "cluster")
+    _, address = node("--allow", "app=read-only")
+    made = dqlite("certificate", "client", "app", f"--valid-for={2 * PATIENCE}s", "--json")
+    client = connect(address, "app")
+    wait_for("the end of the connection", lambda: is_closed(client))
+    assert time.time() >= datetime.fromisoformat(json.loads(made)["expires"]).timestamp()

@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use twox_hash::XxHash3_64;
 
+use super::tls::TrustWatch;
 use crate::wire::rights::Rights;
 use file::RightsFile;
 use review::{Review, SeenCertificateNames};
@@ -178,19 +179,20 @@ impl Grants {
         let source = GrantInputs { names: with_given, otherwise, file: self.settled.subscribe() };
         let rights = source.rights_with(&state.file.listed);
         state.history.note_certificate(names, rights.is_none().then(Instant::now));
-        ConnectionGrant { rights, source: Some(source) }
+        ConnectionGrant { rights, source: Some(source), certificate: None }
     }
 }
 
 /// The rights of one connection, and the means to notice when they become outdated.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ConnectionGrant {
     /// The rights at the time of the handshake. They stay the same for as long as the connection lasts.
     pub rights: Rights,
     source: Option<GrantInputs>,
+    certificate: Option<TrustWatch>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct GrantInputs {
     /// The names in the certificate, each with the given rights that it had at the handshake.
     names: Vec<(String, Option<Rights>)>,
@@ -212,20 +214,41 @@ impl GrantInputs {
 
 impl ConnectionGrant {
     /// Full rights that no change of the rights file affects, as for the cluster's own certificate.
-    pub const ADMIN: ConnectionGrant = ConnectionGrant { rights: Rights::ADMIN, source: None };
+    pub const ADMIN: ConnectionGrant = ConnectionGrant::fixed(Rights::ADMIN);
 
-    /// Completes when the rights file gives this connection's certificate other rights. The caller must then
-    /// close the connection.
+    /// Returns a grant that never becomes outdated.
+    pub const fn fixed(rights: Rights) -> ConnectionGrant {
+        ConnectionGrant { rights, source: None, certificate: None }
+    }
+
+    /// Makes the grant end with the node's trust in the peer's `certificate`.
+    pub fn while_trusted(self, certificate: TrustWatch) -> ConnectionGrant {
+        ConnectionGrant { certificate: Some(certificate), ..self }
+    }
+
+    /// Completes when the rights file gives this connection's certificate other rights, or when the node no
+    /// longer trusts that certificate. The caller must then close the connection.
     pub async fn outdated(self) {
-        if let Some(mut source) = self.source {
-            while source.file.changed().await.is_ok() {
+        let ConnectionGrant { rights, source, certificate } = self;
+        let changed = async {
+            let mut source = source?;
+            loop {
+                source.file.changed().await.ok()?;
                 let file = source.file.borrow_and_update().clone();
-                if source.rights_with(&file.listed) != self.rights {
-                    return;
+                if source.rights_with(&file.listed) != rights {
+                    return Some(());
                 }
             }
+        };
+        let withdrawn = async {
+            certificate?.withdrawn(&rights).await;
+            Some(())
+        };
+        tokio::select! {
+            Some(()) = changed => {}
+            Some(()) = withdrawn => {}
+            else => std::future::pending().await,
         }
-        std::future::pending().await
     }
 }
 

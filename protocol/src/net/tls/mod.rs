@@ -17,12 +17,14 @@
 //! trusting the old one. If the changed files cannot be used, the old configuration stays in force.
 //!
 //! `credentials` parses the certificate and key files, and `trust` decides which peers are accepted.
-//! `refusals` limits the rate of warnings. `reporting` and `x509` extract names and dates for messages.
+//! `withdrawal` repeats that decision for open connections. `refusals` limits the rate of warnings.
+//! `reporting` and `x509` extract names and dates for messages.
 
 pub mod credentials;
 mod refusals;
 pub(super) mod reporting;
 mod trust;
+mod withdrawal;
 pub mod x509;
 
 use std::io;
@@ -34,6 +36,7 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
@@ -54,6 +57,7 @@ use crate::config::{PEER_CONNECT_TIMEOUT_MS, TLS_FILES_CHECK_MS};
 use crate::wire::rights::GIVES_NO_RIGHTS;
 use refusals::CertificateWarnings;
 use trust::{DialedServerVerifier, Trust};
+pub use withdrawal::TrustWatch;
 
 /// Target of this module's log lines. The targets of all our crates begin with `dqlite::`.
 const LOG_TARGET: &str = "dqlite::net::tls";
@@ -94,6 +98,8 @@ pub struct Tls {
     grants: Arc<Grants>,
     refusals: Arc<CertificateWarnings>,
     state: Mutex<TlsState>,
+    /// Publishes the certificate file to the open connections, once the file has stopped changing.
+    settled: watch::Sender<Arc<Trust>>,
 }
 
 struct TlsState {
@@ -103,6 +109,8 @@ struct TlsState {
     /// Metadata of changed files that cannot be used, and the reason.
     refused: Option<(TlsFilesFingerprint, String)>,
     checked: Instant,
+    /// What the previous call of [`Tls::apply_to_open_connections`] has found.
+    seen: Arc<Trust>,
 }
 
 impl TlsState {
@@ -143,8 +151,22 @@ impl Tls {
         let stamp = files.fingerprint();
         let loaded = RustlsConfigs::read(&files, &grants, &refusals)?;
         let files = TlsFilePaths { certificate: absolute(certificate), key: absolute(key) };
-        let state = TlsState { loaded, stamp, refused: None, checked: Instant::now() };
-        Ok(Tls { files, grants, refusals, state: Mutex::new(state) })
+        let seen = loaded.trust.clone();
+        let settled = watch::Sender::new(seen.clone());
+        let state = TlsState { loaded, stamp, refused: None, checked: Instant::now(), seen };
+        Ok(Tls { files, grants, refusals, state: Mutex::new(state), settled })
+    }
+
+    /// Applies the certificate file and the rights file to open connections, once two consecutive calls have
+    /// found the file unchanged. A node calls this periodically. Returns the reason if the rights file cannot
+    /// be used.
+    pub fn apply_to_open_connections(&self) -> Option<String> {
+        let trust = self.current().trust;
+        let before = std::mem::replace(&mut self.state.lock().seen, trust.clone());
+        if Arc::ptr_eq(&before, &trust) && !Arc::ptr_eq(&self.settled.borrow(), &trust) {
+            self.settled.send_replace(trust);
+        }
+        self.grants.apply_to_open_connections()
     }
 
     /// Returns the table of rights for peers whose certificates are signed by a certificate in this side's
@@ -206,6 +228,8 @@ impl Tls {
     pub async fn accept(&self, stream: Stream) -> io::Result<(Stream, ConnectionGrant)> {
         let address = stream.peer_address();
         let Stream::Tcp(socket) = stream else { return Ok((stream, ConnectionGrant::ADMIN)) };
+        // Subscribe first, so that a change of the file during the handshake is not missed.
+        let trust = self.settled.subscribe();
         let loaded = self.current();
         let accepting = async {
             let hello = LazyConfigAcceptor::new(Acceptor::default(), Stream::Tcp(socket)).await;
@@ -218,10 +242,10 @@ impl Tls {
             Ok(accepted) => accepted.into_inner(),
             Err((error, socket)) => return Err(self.refuse(socket, &address, error).await),
         };
-        let shown = connection.peer_certificates().and_then(<[_]>::split_first);
-        let grant = shown.and_then(|(certificate, others)| loaded.trust.grant(certificate, others));
+        let chain: Arc<[_]> = connection.peer_certificates().unwrap_or_default().into();
+        let grant = chain.split_first().and_then(|(own, others)| loaded.trust.grant(own, others));
         let grant = grant.ok_or_else(|| io::Error::other(NO_RIGHTS))?;
-        Ok((encrypted(socket, connection.into()), grant))
+        Ok((encrypted(socket, connection.into()), grant.while_trusted(TrustWatch { chain, trust })))
     }
 
     /// Handles a failed handshake. If a certificate is the cause, logs a warning, and lets the peer read the

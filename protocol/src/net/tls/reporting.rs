@@ -67,7 +67,7 @@ pub fn shown(chain: &[CertificateDer<'_>]) -> Option<ShownCertificate> {
     Some(ShownCertificate { names, expires_at: expires_at(chain)? })
 }
 
-fn expires_at(chain: &[CertificateDer<'_>]) -> Option<SystemTime> {
+pub(super) fn expires_at(chain: &[CertificateDer<'_>]) -> Option<SystemTime> {
     let all: Vec<_> = chain.iter().filter_map(|der| Certificate::parse(der)).collect();
     let (_, first) = first_to_expire(&all)?;
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(first.not_after.unix_s.try_into().unwrap_or(0)))

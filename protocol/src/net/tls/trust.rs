@@ -164,6 +164,13 @@ impl Trust {
         grant.rights.greatest().is_some().then_some(grant)
     }
 
+    /// Returns the rights that a peer would get if it presented `chain` now, or `None` if it would be refused.
+    pub fn rights_now(&self, chain: &[CertificateDer<'_>]) -> Option<Rights> {
+        let (certificate, others) = chain.split_first()?;
+        self.check(certificate, others, UnixTime::now(), KeyUsage::client_auth()).ok()?;
+        Some(self.grant(certificate, others)?.rights)
+    }
+
     fn has_name_of_admin(&self, certificate: &EndEntityCert<'_>) -> bool {
         self.grants.grant_of(certificate.valid_dns_names(), Rights::default()).rights == Rights::ADMIN
     }

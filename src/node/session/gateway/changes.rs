@@ -122,7 +122,7 @@ impl GatewaySession {
             match log.entries(position).await.ok_or(failure::SHUTTING_DOWN)? {
                 EntriesReply::Entries(found) => {
                     let is_wanted = |name: &Bytes| match extras.all_databases {
-                        true => self.client.rights.on(name) >= Some(Right::Dump),
+                        true => self.client.grant.rights.on(name) >= Some(Right::Dump),
                         false => name == database,
                     };
                     let ExtractedChanges { changes, staged, has_pieces } =

@@ -37,7 +37,7 @@ impl GatewaySession {
         if let Some(earlier) = std::mem::replace(&mut self.databases.kept, kept) {
             earlier.release();
         }
-        let may_write = self.client.rights.on(&request.name) >= Some(Right::WritePages);
+        let may_write = self.client.grant.rights.on(&request.name) >= Some(Right::WritePages);
         let is_leading = self.gateway.resources.leadership.is_leading();
         let claimed = database.filter(|_| request.reserves_lock && may_write);
         let claim = claimed.map(|database| LockReservation::new(database, request.token.clone(), is_leading));

@@ -60,7 +60,7 @@ impl GatewaySession {
     /// Sets `database` as the session's tenant. If the client has rights only on particular databases, its
     /// certificate remains the tenant.
     pub(super) fn note_tenant(&self, database: &[u8]) {
-        if self.client.rights.everywhere().is_some() {
+        if self.client.grant.rights.everywhere().is_some() {
             self.memory.account.set_tenant(database);
         }
     }

@@ -158,15 +158,15 @@ pub async fn serve(client: ConnectedClient, room: DescriptorHeadroom, gateway: G
 
 /// Serves a TLS client like [`serve`], with the access rights in `grant`.
 ///
-/// If the client's rights change, the connection is closed and the client must reconnect. So no transaction,
-/// lock or statement outlives the rights with which it began.
+/// If the client's rights change, or its certificate is no longer trusted, the connection is closed and the
+/// client must reconnect. So no transaction, lock or statement outlives the rights with which it began.
 pub async fn serve_granted(
     client: ConnectedClient,
     grant: ConnectionGrant,
     room: DescriptorHeadroom,
     gateway: Gateway,
 ) {
-    let client = Arc::new(client.with_rights(grant.rights.clone()));
+    let client = Arc::new(client.with_grant(grant.clone()));
     let watched = Arc::downgrade(&client);
     // Watch the rights in a separate task, because a long statement occupies the session's own task. Dropping
     // the `JoinSet` aborts that task.
@@ -320,7 +320,7 @@ impl GatewaySession {
                 self.databases.unlock_pages();
                 Err(failure::OVER_BUDGET.into())
             }
-            Ok(request) => match (permission::refusal(&self.client.rights, &request), request) {
+            Ok(request) => match (permission::refusal(&self.client.grant.rights, &request), request) {
                 (Some(text), request) => match self.stored_commit(&request) {
                     Some(committed) => {
                         committed.encode(&mut self.out);
@@ -697,7 +697,7 @@ impl GatewaySession {
         }
         self.note_tenant(name);
         let mut connection = self.open_connection(name)?;
-        connection.set_access(self.client.rights.on(name).ok_or(failure::NOT_PERMITTED)?.in_sql())?;
+        connection.set_access(self.client.grant.rights.on(name).ok_or(failure::NOT_PERMITTED)?.in_sql())?;
         for part in self.gateway.resources.tables().iter().filter_map(|table| self.visible_part(table)) {
             connection.replace_table(&part)?;
         }
@@ -882,8 +882,9 @@ impl GatewaySession {
         let peer = PeerIdentity { id: ServerId(server.id), address };
         let (stream, received) = self.client.hand_over()?;
         let spools = self.gateway.spools.clone();
+        let grant = Box::new(self.client.grant.clone());
         // The queue is closed only once the node has stopped.
-        let _ = self.gateway.inbound.send(Inbound { peer, record, stream, received, spools }).await;
+        let _ = self.gateway.inbound.send(Inbound { peer, record, grant, stream, received, spools }).await;
         Err(Closed)
     }
 }

@@ -36,7 +36,7 @@ impl GatewaySession {
         // Keep all ids of the connection away from 0, which means "no id". Clearing the top bit keeps the
         // counter from wrapping around.
         let first_id = (u64::from_le_bytes(random) >> 1).max(1);
-        self.databases.sql.as_mut()?.track_commits(first_id, &self.client.rights)
+        self.databases.sql.as_mut()?.track_commits(first_id, &self.client.grant.rights)
     }
 
     /// Counts a request if its type executes SQL. The client counts by the type alone, so even a request that
@@ -53,7 +53,7 @@ impl GatewaySession {
     pub(super) async fn outcome(&mut self, ticket: OutcomeRequest) -> Result<(), RequestFailure> {
         self.gateway.membership.grace_period_ended().await;
         self.require_leadership()?;
-        let outcome = match self.gateway.resources.outcome(ticket, &self.client.rights).await? {
+        let outcome = match self.gateway.resources.outcome(ticket, &self.client.grant.rights).await? {
             OutcomeResponse::Forgotten => self.search_log(ticket).await?,
             outcome => outcome,
         };
@@ -80,7 +80,7 @@ impl GatewaySession {
                     outcome = OutcomeResponse::Committed(mark.receipt);
                 }
             }
-            match self.gateway.resources.search(ticket.id, after, &self.client.rights)? {
+            match self.gateway.resources.search(ticket.id, after, &self.client.grant.rights)? {
                 OutcomeResponse::Forgotten => {}
                 OutcomeResponse::NotCommitted => return Ok(outcome),
                 newer @ OutcomeResponse::Committed(_) => return Ok(newer),
@@ -92,8 +92,8 @@ impl GatewaySession {
     /// command's outcome.
     fn require_writer(&self, command: Bytes) -> Result<(), RequestFailure> {
         let right = match decode_command(command) {
-            Ok(LogCommand::Frames(frames)) => self.client.rights.on(&frames.database),
-            Ok(LogCommand::StagedCommit(commit)) => self.client.rights.on(&commit.database),
+            Ok(LogCommand::Frames(frames)) => self.client.grant.rights.on(&frames.database),
+            Ok(LogCommand::StagedCommit(commit)) => self.client.grant.rights.on(&commit.database),
             _ => None,
         };
         if right >= Some(Right::ReadWrite) { Ok(()) } else { Err(failure::NOT_PERMITTED.into()) }

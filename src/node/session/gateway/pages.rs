@@ -167,7 +167,7 @@ impl GatewaySession {
 
     fn may_write_pages(&self) -> bool {
         let open = self.databases.pages.as_ref();
-        open.and_then(|open| self.client.rights.on(&open.database().name)) >= Some(Right::WritePages)
+        open.and_then(|open| self.client.grant.rights.on(&open.database().name)) >= Some(Right::WritePages)
     }
 
     /// Opens the database `name` for page requests, unless it is open already. Closes any other database that
@@ -185,7 +185,7 @@ impl GatewaySession {
             self.require_leadership()?;
         }
         let mut pages = PageConnection::open(&self.gateway.resources, name)?;
-        if self.client.rights.everywhere() != Some(Right::Admin) {
+        if self.client.grant.rights.everywhere() != Some(Right::Admin) {
             pages.distrust();
         }
         self.note_tenant(name);

@@ -19,7 +19,7 @@ impl GatewaySession {
     /// Returns a filtered version of `table` for this client, or `None` if the client may see the whole
     /// table.
     pub(super) fn visible_part(&self, table: &Arc<VirtualTable>) -> Option<Arc<VirtualTable>> {
-        let rights = &self.client.rights;
+        let rights = &self.client.grant.rights;
         if rights.everywhere().is_some() {
             return None;
         }
