@@ -189,8 +189,14 @@ pub mod starting {
     use crate::member::app::{Node, NodeBuilder, NodeError};
     pub use crate::member::bootstrap::ClusterWait;
     pub use crate::member::bootstrap::init::{InitError, InitOutcome, create_cluster};
+    use crate::node::PlainText;
     pub use crate::node::StartObstacle;
     pub use crate::store::{CLONE_MARK, OTHER_CLUSTER_MARK, read_mark};
+
+    /// Makes a node without a certificate start only on a loopback address, or anywhere if it `is_insecure`.
+    pub fn demand_tls(builder: NodeBuilder, is_insecure: bool) -> NodeBuilder {
+        builder.plain_text(if is_insecure { PlainText::Always } else { PlainText::OnLoopback })
+    }
 
     /// Starts a node. If the start fails for a common reason, the error comes with a [`StartObstacle`] that
     /// identifies the reason. `progress` receives a line every few seconds while a server is loading data.

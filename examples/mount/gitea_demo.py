@@ -176,6 +176,8 @@ class Deployment(ThreeNodes):
     def create(self) -> None:
         self.run("ip", "link", "set", "lo", "up")
         self.run("ip", "address", "add", NODES_IP, "dev", "lo")
+        # Only the machines of this demo are on its network, so the nodes need no TLS.
+        os.environ["DQLITE_INSECURE"] = "1"
         self.start_nodes()
         for machine in self.machines:
             machine.create()

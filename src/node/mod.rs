@@ -31,6 +31,7 @@
 //! | `roles` | decides which servers vote; lets other servers take over as leader or voter before a stop |
 //! | `report`, `status` | describe the node to operators, and to the program that embeds it |
 //! | `network_warnings` | warns of problems with the node's address and TLS setup |
+//! | `plain_text` | refuses a start without TLS where nobody has asked for that |
 //! | `memory`, `memory_pressure` | return freed memory to the system; limit the memory used for clients |
 //! | `fault` | halts the node, but not the process, after a panic or a disk failure |
 //!
@@ -90,6 +91,7 @@ mod memory;
 mod memory_pressure;
 mod network_warnings;
 mod page_cache;
+mod plain_text;
 mod preloading;
 pub mod raft_thread;
 pub mod replica;
@@ -115,6 +117,7 @@ pub(crate) use fault::panic_text;
 pub use id::generate_node_id;
 pub use loading::verify_snapshot;
 pub use membership::leader_polling::Hints;
+pub use plain_text::PlainText;
 pub use report::{comparison, failure_domains, progress};
 pub use settings::{Bootstrap, LiveSettings, NodeSettings};
 pub use status::{ObservedStatus, Observer};
@@ -189,6 +192,8 @@ pub enum StartObstacle {
     Locked,
     /// The cluster already has a different server at this node's address.
     AddressInCluster,
+    /// The node needs TLS, but has no certificate.
+    NoCertificate,
 }
 
 impl Error {
@@ -451,6 +456,7 @@ impl RawNode {
     ) -> Result<T, Error> {
         let lifecycle = self.lifecycle.lock();
         let LifecycleStage::Created(Some(socket)) = &lifecycle.stage else { return Err(not_before_start()) };
+        plain_text::check(&lifecycle.settings, socket, &self.directory)?;
         let _locked = self.directory.lock()?;
         Ok(work(socket, lifecycle.metrics.as_ref(), lifecycle.settings.tls.clone()))
     }

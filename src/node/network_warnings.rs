@@ -1,16 +1,14 @@
 //! Warns the operator about problems with a node's address and its TLS setup.
 //!
-//! Some mistakes let a node start normally, but leave it unreachable or unprotected, and would otherwise go
-//! unnoticed. This module logs a warning if:
+//! Some mistakes let a node start normally, but leave it unreachable, and would otherwise go unnoticed. This
+//! module logs a warning if:
 //!
 //! * the node advertises a wildcard address such as `0.0.0.0`, at which other machines cannot reach it;
-//! * the node used TLS at an earlier start, as a marker file in the data directory shows, but runs without
-//!   TLS;
 //! * the node's certificate is about to expire;
 //! * the file that assigns access rights to client certificates contains a mistake.
 //!
-//! The first two checks run once, at startup. Background tasks repeat the other two. The task that checks the
-//! access rights also applies changes of that file to the connections that are already open.
+//! The first check runs once, at startup. Background tasks repeat the other two. The task that checks the
+//! access rights also applies changed rights and certificates to the connections that are already open.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -41,21 +39,10 @@ pub fn watch(
              machines cannot reach it there"
         ));
     }
-    let Some(tls) = tls else {
-        if let Some(mark) = directory.encryption_mark() {
-            let text = format!(
-                "this node had TLS at an earlier start and now runs without: its connections are not \
-                 encrypted, and anyone who can reach it has full access. Start the node with its certificate \
-                 and key. If this is intended, the warning ends when the marker file {} is gone",
-                mark.display()
-            );
-            records.journal.alert(text);
-        }
-        return;
-    };
+    let Some(tls) = tls else { return };
     if let Err(error) = directory.set_encryption_mark() {
         tracing::warn!(%error, "cannot record in the data directory that this node uses TLS, so a later \
-                                start without TLS will cause no warning");
+                                start without TLS will not be refused");
     }
     records.tls.get_or_init(|| tls.clone());
     clients.spawn(follow_rights(tls.clone(), records.clone()));
@@ -78,12 +65,12 @@ pub fn watch(
     });
 }
 
-/// Periodically applies changes of the access rights file to open connections, and warns once about each
-/// mistake in the file.
+/// Periodically applies changed rights and certificates to open connections, and warns once about each
+/// mistake in the rights file.
 async fn follow_rights(tls: Arc<Tls>, records: Arc<NodeRecords>) {
     let mut told = Vec::new();
     loop {
-        let mistake = tls.grants().apply_to_open_connections();
+        let mistake = tls.apply_to_open_connections();
         let mistake = mistake.map(|mistake| format!("the rights of clients stay as they were: {mistake}"));
         let findings = tls.rights_findings();
         let texts: Vec<_> = mistake.into_iter().chain(findings.problems).chain(findings.warnings).collect();

@@ -27,6 +27,7 @@ use super::membership::split_brain::SplitBrainCheck;
 use super::memory;
 use super::network_warnings;
 use super::page_cache::{self, PageCacheSaver};
+use super::plain_text;
 use super::preloading::StartingDatabases;
 use super::raft_thread::admin_requests::{AdminRequest, AdminRequests};
 use super::raft_thread::applier::Applier;
@@ -120,6 +121,7 @@ impl NodeThreads {
         metrics: Option<&BoundSocket>,
         connect: Connect,
     ) -> Result<NodeThreads, Error> {
+        plain_text::check(settings, socket, &node.directory)?;
         check_threads(settings)?;
         let group = Arc::new(db::ProposalGroup::with_client_threads());
         let clients = start_clients(settings, &group)?;

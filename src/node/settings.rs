@@ -7,7 +7,7 @@
 
 use super::roles::manager::RoleSettings;
 use super::roles::rules::RoleMetadata;
-use super::{Error, TrailingStrategy};
+use super::{Error, PlainText, TrailingStrategy};
 use crate::config;
 use crate::db::Timeouts;
 use crate::defaults::Defaults;
@@ -106,6 +106,8 @@ pub struct NodeSettings {
     pub memory_budget: Option<u64>,
     /// Certificates and key of the node, or `None` if the node does not use TLS.
     pub tls: Option<Arc<Tls>>,
+    /// Where the node may run without TLS.
+    pub plain_text: PlainText,
     /// Whether and how the node bootstraps a cluster if its directory has no log.
     pub bootstrap: Bootstrap,
 }
@@ -149,6 +151,7 @@ impl NodeSettings {
             read_leases: true,
             memory_budget: None,
             tls: None,
+            plain_text: PlainText::UnlessMarked,
             bootstrap: Bootstrap::default(),
         }
     }

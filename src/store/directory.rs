@@ -121,6 +121,12 @@ impl DataDirectory {
         Ok(directory)
     }
 
+    /// Returns the path of the file `tls-in-use` if that file exists, which means that the node has run with
+    /// TLS.
+    pub fn encryption_mark(&self) -> Option<PathBuf> {
+        Some(self.path.join(ENCRYPTION_MARK)).filter(|path| self.fs.size(path).is_ok())
+    }
+
     /// Locks the directory until the result is dropped, and removes temporary files. The term and the vote
     /// are read only after the lock is taken, because the previous holder of the lock may have changed them.
     pub fn lock(&self) -> Result<LockedDirectory, Error> {
@@ -194,16 +200,14 @@ impl LockedDirectory {
             .map_err(|e| Error::Bootstrap(e.to_string()))
     }
 
-    /// Returns the path of the file `tls-in-use` if that file exists, which means that the node has run with
-    /// TLS.
-    pub fn encryption_mark(&self) -> Option<PathBuf> {
-        Some(self.path.join(ENCRYPTION_MARK)).filter(|path| self.fs.size(path).is_ok())
-    }
-
-    /// Creates the file `tls-in-use`. The file only triggers a warning, so it is not synced.
+    /// Creates the file `tls-in-use`, unless it exists.
     pub fn set_encryption_mark(&self) -> Result<(), Error> {
         let path = self.path.join(ENCRYPTION_MARK);
-        self.fs.create(&path, IfFileExists::Replace).map(drop).map_err(|e| Error::disk("create", &path, &e))
+        if self.fs.size(&path).is_ok() {
+            return Ok(());
+        }
+        let created = self.fs.create(&path, IfFileExists::Replace).and_then(|_| self.fs.sync_dir(&self.path));
+        created.map_err(|e| Error::disk("create", &path, &e))
     }
 
     /// Returns the position that the file `committed` records. The caller may trust the position only if the

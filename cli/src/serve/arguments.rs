@@ -13,6 +13,7 @@ use dqlite::tooling::node_settings::{
     CLIENT_THREADS_MAX, NETWORK_LATENCY_MAX_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
 };
 use dqlite::tooling::rights::parse_named;
+use dqlite::tooling::starting::demand_tls;
 use dqlite::tooling::units::{duration, duration_in, positive_duration, size_in};
 use dqlite::{Node, NodeBuilder, Rights};
 
@@ -65,6 +66,10 @@ pub struct ServeArguments {
     pub(super) listen: Option<String>,
     #[command(flatten)]
     pub(super) tls: TlsArguments,
+    /// Run without TLS, and give full access to anyone who can connect. By default, a node without --cert
+    /// starts only on a loopback address, and only if it has never had a certificate
+    #[arg(long)]
+    insecure: bool,
     /// Grant access to the client whose TLS certificate has the name NAME and is signed with the cluster's
     /// key. RIGHTS is dump (take backups), read-only, read-write (write as a SQL client), write-pages (also
     /// write through a link file or a mount) or admin. To restrict the client to certain databases, list them
@@ -163,10 +168,9 @@ pub struct ServeArguments {
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     busy_timeout: Option<Duration>,
     /// Roll back an open transaction if its client sends no request for this long, so that an idle client
-    /// cannot block other writers. A number without a unit means seconds. The default is 0, which means no
-    /// limit
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    transaction_timeout: Option<Duration>,
+    /// cannot block other writers. A number without a unit means seconds. The value 0 sets no limit
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration)]
+    transaction_timeout: Duration,
     /// Log a warning for requests that take longer than this time. A number without a unit means
     /// milliseconds. The value 0 turns these warnings off
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = milliseconds)]
@@ -183,6 +187,7 @@ impl Subcommand for ServeArguments {
             .kind(ProcessKind::Service)
             // A node has done its work even if nobody has read its output.
             .ignoring_lost_output()
+            .unused_if(self.tls.files().is_some(), &["insecure"], "with --cert, the node accepts only TLS")
             .unused_if(self.no_role_management, &["standbys"], manual_roles)
             .unused_if(self.no_role_management && self.cluster.is_empty(), &["voters"], manual_roles)
     }
@@ -270,7 +275,7 @@ impl ServeArguments {
         // Only joining has a time limit by default. The machines of a new cluster may be set up hours apart.
         let joins = self.join.iter().any(|other| other != address);
         let join_timeout = self.join_timeout.or((!joins).then_some(Duration::MAX));
-        let node = Node::builder(&self.dir, address)
+        let node = demand_tls(Node::builder(&self.dir, address), self.insecure)
             .cluster(&self.cluster)
             .join(&self.join)
             .if_given(join_timeout, |node, timeout| node.join_timeout(timeout))
@@ -293,7 +298,7 @@ impl ServeArguments {
             .if_given(self.scrub_period, |node, period| node.scrub_period(period))
             .if_given(self.metrics.as_ref(), |node, address| node.metrics_on(address))
             .if_given(self.busy_timeout, |node, timeout| node.busy_timeout(timeout))
-            .if_given(self.transaction_timeout, |node, timeout| node.transaction_timeout(timeout))
+            .transaction_timeout(self.transaction_timeout)
             .slow_requests(self.slow_requests);
         by_name(&self.allow).into_iter().fold(node, |node, (name, rights)| node.grant(name, rights))
     }

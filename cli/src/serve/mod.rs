@@ -92,6 +92,12 @@ impl ServeArguments {
                 "this machine does not have the address {listen}. If that address is forwarded to this \
                  machine, as with NAT, give a local address with --listen"
             ),
+            (_, Some(StartObstacle::NoCertificate)) => format!(
+                "{text}. Give it the cluster's certificate with --cert and --key (DQLITE_CERT, DQLITE_KEY); \
+                 `{} certificate cluster` creates one for a new cluster. To give full access to anyone who \
+                 can connect, add --insecure (DQLITE_INSECURE=1) instead",
+                crate::output::program_name()
+            ),
             (_, Some(StartObstacle::Locked)) => {
                 format!("a running node uses {dir}. Each node needs a directory of its own")
             }

@@ -1,8 +1,8 @@
 //! `dqlite serve`: where it listens, its limits, and its warnings about certificates.
 
 use crate::served::{Served, sql};
+use crate::shown;
 use crate::support::*;
-use crate::{run, shown, text};
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
@@ -65,7 +65,7 @@ fn the_timeouts_of_writes_and_transactions_are_options() {
 }
 
 #[test]
-fn a_node_warns_before_its_certificate_expires_and_when_it_starts_without() {
+fn a_node_warns_before_its_certificate_expires_and_does_not_start_without_it() {
     let folder = TempDir::new().unwrap();
     let [certificate, key] = ["a.crt", "a.key"].map(|name| shown(folder.path().join(name)));
     let mut node = Served::new(folder.path().join("node"), &["-c", &certificate, "-k", &key]);
@@ -79,10 +79,27 @@ fn a_node_warns_before_its_certificate_expires_and_when_it_starts_without() {
         assert_eq!(output.contains("a.crt: the certificate expires on"), warns, "{output}");
     }
     node.options.clear();
-    let output = node.start().unwrap();
-    let events = || text(&run(&["status", "-s", &node.address, "--table", "events"]));
-    wait_until("the event", || events().contains("had TLS"));
-    let (_, advice) = output.split_once("the marker file ").unwrap();
+    let refusal = node.start().unwrap_err();
+    assert!(["had TLS", "--cert", "--insecure"].iter().all(|word| refusal.contains(word)), "{refusal}");
+    node.options = vec!["--insecure".into()];
+    node.start().unwrap();
+    node.kill();
+    let embedded = || dqlite::Node::builder(&node.directory, &node.address).start_blocking();
+    let refusal = embedded().err().unwrap().to_string();
+    let (_, advice) = refusal.split_once("delete the file ").unwrap();
     fs::remove_file(advice.split(' ').next().unwrap()).unwrap();
-    assert!(!node.start().unwrap().contains("had TLS"));
+    embedded().unwrap();
+}
+
+#[test]
+fn a_node_without_a_certificate_listens_only_on_loopback() {
+    let folder = TempDir::new().unwrap();
+    let mut node = Served::new(folder.path().join("node"), &[]);
+    let listen = String::from("--listen=0.0.0.0:0");
+    for options in [vec![listen.clone()], vec![listen, format!("--cluster={}", free_address())]] {
+        node.options = options;
+        let refusal = node.start().unwrap_err();
+        assert!(["0.0.0.0", "--cert", "--insecure"].iter().all(|word| refusal.contains(word)), "{refusal}");
+        assert_eq!(fs::read_dir(&node.directory).unwrap().count(), 0);
+    }
 }

@@ -17,7 +17,7 @@ use crate::defaults::Defaults;
 use crate::member::bootstrap::ClusterWait;
 use crate::member::start::Setup;
 use crate::net::connect::Connect;
-use crate::node::{Access, AutoRecovery, Rights, StartObstacle};
+use crate::node::{Access, AutoRecovery, PlainText, Rights, StartObstacle};
 
 /// The cap for timeouts, which in practice means no timeout. Adding a much longer duration to an `Instant`
 /// would overflow.
@@ -365,6 +365,12 @@ impl NodeBuilder {
     /// See [`NodeError`]. After an error nothing is running, and the start may be retried.
     pub async fn start(self) -> Result<Node, NodeError> {
         self.start_explained().await.map_err(|(error, _)| error)
+    }
+
+    /// Sets where the node may run without TLS.
+    pub(crate) fn plain_text(mut self, rule: PlainText) -> NodeBuilder {
+        self.member.settings.plain_text = rule;
+        self
     }
 
     /// Sends a copy of each log line about the progress of loading to `lines`.

@@ -65,7 +65,7 @@ def library(stage):
 def test_clients_keep_their_timeouts_and_known_addresses(names, library, launch, dqlite, stage):
     """The name server holds its answers back, so a call that returns has not waited for them."""
     names.hosts["db"] = 11
-    node = launch("--listen", "0.0.0.0:9001", address="127.0.0.1:9001")
+    node = launch("--listen", "0.0.0.0:9001", "--insecure", address="127.0.0.1:9001")
     dqlite("-s", node.address, "app", "CREATE TABLE t (n PRIMARY KEY)")
     names.is_open.clear()
     errors = [client.run(WRITE) for client in library.clients("db.test:9001", 2500)]

@@ -82,8 +82,8 @@ class Switch:
         return f"{host(id)}:9001"
 
     def command(self, id):
-        # `ip netns exec` would also copy the mounts, and so keep disks busy.
-        return ["nsenter", f"--net=/run/netns/node{id}"]
+        # `ip netns exec` would also copy the mounts, and so keep disks busy. This network is private.
+        return ["env", "DQLITE_INSECURE=1", "nsenter", f"--net=/run/netns/node{id}"]
 
     def treat(self, ways, treatment):
         self.treatments.update(dict.fromkeys(ways, treatment))

@@ -92,7 +92,6 @@ class Machine:
         command = [program_of(library), "serve", "--dir", self.directory, "--address", self.address]
         if self.cluster:
             command += ["--cluster", self.cluster, *self.tls_options, "--metrics", self.metrics]
-            command += ["--transaction-timeout", "60s"]
         else:
             command += ["--voters", profile.voters] if profile.voters else ["--no-role-management"]
             command += [] if profile.has_default_timing else ["--network-latency", LATENCY_MS]
