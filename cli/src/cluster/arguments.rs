@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use clap::builder::TypedValueParser;
 use dqlite::tooling::data_directory::canonical;
+use dqlite::tooling::failure::WAITS_FOR_CLUSTER;
 use dqlite::tooling::result_codes::{AUTH, BUSY};
 use dqlite::tooling::rights::{Right, with_needed_right};
 use dqlite::tooling::units::{duration, positive_duration};
@@ -290,6 +291,9 @@ pub fn name_needed_right(error: &mut Error, right: Right) {
 fn advice(error: &Error) -> Option<&'static str> {
     match error {
         Error::NotCommitted(cause) if cause.is_certificate() => certificate_advice(&cause.to_string()),
+        Error::NotCommitted(Cause::NoLeader(text)) if text.contains(WAITS_FOR_CLUSTER.text) => {
+            Some("A node with an empty data directory waits for its cluster. `status` says what is missing.")
+        }
         Error::NotCommitted(Cause::NoLeader(_)) => {
             Some("Check the addresses, and that more than half of the voters run.")
         }

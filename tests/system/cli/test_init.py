@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from cluster import PATIENCE_S, wait_for
+from cluster import PATIENCE, PATIENCE_S, wait_for
 from harness.served import Server
 from logs import whole_lines
 
@@ -17,6 +17,7 @@ ADDRESSES = [f"192.0.2.{number}:9001" for number in (1, 2, 3)]
 ALL = ",".join(ADDRESSES)
 TLS = ["-c", "cluster.crt", "-k", "cluster.key"]
 PATIENTLY = f"--timeout={PATIENCE_S}"
+BRIEFLY = f"--timeout={2 * PATIENCE}"
 ASKS_FOR_INIT = "To create a new cluster, run 'dqlite init -s "
 
 
@@ -33,7 +34,7 @@ def says(node, words):
 
 
 def init(dqlite, servers=ALL):
-    return json.loads(dqlite("init", "-s", servers, *TLS, PATIENTLY, "--json").splitlines()[0])["result"]
+    return json.loads(dqlite("init", "-s", servers, *TLS, PATIENTLY, "--json").splitlines()[-1])["result"]
 
 
 def sql(dqlite, text, servers=ALL):
@@ -67,7 +68,7 @@ def test_nodes_whose_volumes_are_missing_wait_for_them(network, launch, dqlite):
     for node in nodes:
         says(node, ASKS_FOR_INIT + ALL)
     assert "check that their volumes are mounted" in dqlite("status", "-s", ALL, *TLS, code=1)
-    assert "no cluster yet" in dqlite("-s", ALL, *TLS, "--timeout=1", "app", "CREATE TABLE t (n)", code=1)
+    assert "empty data directory" in dqlite("-s", ALL, *TLS, BRIEFLY, "app", "CREATE TABLE t (n)", code=1)
     assert has_no_identity(nodes)
 
     # The third volume is lost for good.
@@ -87,7 +88,7 @@ def test_a_command_that_has_failed_creates_no_cluster_later(network, launch, dql
     nodes = [launch("--cluster", ALL, *TLS, address=address) for address in ADDRESSES[:2]]
     for node in nodes:
         says(node, f"{ADDRESSES[2]} does not answer")
-    output = dqlite("init", "-s", ",".join(ADDRESSES[:2]), *TLS, "--timeout=3", code=1)
+    output = dqlite("init", "-s", ",".join(ADDRESSES[:2]), *TLS, BRIEFLY, code=1)
     assert f"{ADDRESSES[2]} does not answer" in output
     nodes.append(launch("--cluster", ALL, *TLS, address=ADDRESSES[2]))
     for node in nodes:
@@ -134,7 +135,7 @@ def test_nodes_without_a_list_do_not_become_two_clusters(network, launch, dqlite
     nodes = [launch(*TLS, address=address) for address in ADDRESSES[:2]]
     for node in nodes:
         says(node, ASKS_FOR_INIT)
-    assert "the lists differ" in dqlite("init", "-s", ",".join(ADDRESSES[:2]), *TLS, "--timeout=3", code=1)
+    assert "the lists differ" in dqlite("init", "-s", ",".join(ADDRESSES[:2]), *TLS, BRIEFLY, code=1)
     assert has_no_identity(nodes)
 
 
