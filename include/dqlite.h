@@ -60,7 +60,7 @@
  *
  * After dqlite_node_enable_role_management, the leader assigns the roles automatically.
  *
- * With dqlite_server, each server bootstraps or joins the cluster by itself, and remembers the other
+ * With dqlite_server, each server finds and joins its cluster by itself, and remembers the other
  * servers. These functions are experimental, as in C dqlite.
  *
  *     const char *all[] = {"10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001"};
@@ -68,12 +68,12 @@
  *     dqlite_server_create("/var/lib/myapp", &server);
  *     dqlite_server_set_address(server, "10.0.0.2:9001");
  *     dqlite_server_set_cluster(server, all, 3);
- *     dqlite_server_enable_role_management(server);
  *     dqlite_server_start(server);
  *
- * Pass the same list to every server. C dqlite does not have dqlite_server_set_cluster. There, the first
- * server calls dqlite_server_set_auto_bootstrap and the others call dqlite_server_set_auto_join, which also
- * works with this library. Without dqlite_server_enable_role_management, servers that join later remain
+ * Pass the same list to every server, and create the cluster once with the command `dqlite init`.
+ * C dqlite does not have dqlite_server_set_cluster. There, the first server calls
+ * dqlite_server_set_auto_bootstrap and the others call dqlite_server_set_auto_join, which also works with
+ * this library. Without dqlite_server_enable_role_management, servers that join in that way remain
  * spares. To shut a server down, call dqlite_server_handover, dqlite_server_stop and dqlite_server_destroy.
  *
  * Rules for all functions:
@@ -1083,7 +1083,7 @@ int dqlite_server_set_address(struct dqlite_server *server,
 /**
  * If `on` is true, the first start bootstraps a new cluster with this server as its only voter. The default
  * is false. Later starts ignore the setting and rejoin the existing cluster. The setting cannot be combined
- * with dqlite_server_set_auto_join.
+ * with dqlite_server_set_auto_join. With dqlite_server_set_cluster, the new cluster has all listed servers.
  *
  * Since 1.15.1.
  */
@@ -1109,21 +1109,22 @@ int dqlite_server_set_auto_join(struct dqlite_server *server,
 /**
  * Sets the addresses of all `n` servers of the cluster. Pass the same list to every server at every start;
  * the servers may then start in any order. A server's own address may be left out of its list. This function
- * is an alternative to dqlite_server_set_auto_bootstrap and dqlite_server_set_auto_join, and cannot be
- * combined with them.
+ * implies dqlite_server_enable_role_management, with up to 3 stand-bys. It cannot be combined with
+ * dqlite_server_set_auto_join.
  *
  * At its first start, the server contacts all listed servers:
  *
  * - If they already have a cluster, the server joins it. If the cluster had a server at this address before,
- *   the new server takes over that server's id and role. Otherwise it is added as a spare.
- * - If every listed server replies that it has no cluster, they bootstrap a new cluster together. Up to 3 of
- *   them become voters, or 5 if at least 5 are listed, or 7 if at least 7 are listed. The rest become
- *   stand-bys.
+ *   the new server takes over that server's id and role. Otherwise it is added.
+ * - If every listed server replies that it has no cluster, they wait until the command `dqlite init` creates
+ *   one. Up to 3 of them become voters, or 5 if at least 5 are listed, or 7 if at least 7 are listed. The
+ *   rest become stand-bys. The command is not needed if all addresses are loopback addresses, or if all
+ *   servers have dqlite_server_set_auto_bootstrap.
  *
- * So a server that has lost its directory never bootstraps a second cluster.
+ * So servers that have lost their directories do not bootstrap a second cluster.
  *
- * dqlite_server_start waits at most 30 seconds for the other servers, and may be retried. If one application
- * starts several servers of a new cluster, it must therefore start each of them on a separate thread.
+ * dqlite_server_start waits at most 30 seconds for a cluster, and may be retried. If one application starts
+ * several servers of a new cluster, it must therefore start each of them on a separate thread.
  *
  * Each call replaces the list of earlier calls. The function copies the array and its strings. If `n` is 0,
  * `addrs` may be NULL and the setting is turned off.
@@ -1163,7 +1164,8 @@ int dqlite_server_set_connect_func(struct dqlite_server *server,
  * that joins stays a spare until a client gives it another role. The cluster would then stop working when
  * its first server is lost.
  *
- * Call this function on all servers of a cluster. It takes effect at the next start.
+ * Call this function on all servers of a cluster, unless they have dqlite_server_set_cluster, which implies
+ * it. It takes effect at the next start.
  *
  * Not in C dqlite.
  */
