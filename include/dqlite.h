@@ -893,10 +893,6 @@ int dqlite_node_stop(struct dqlite_node *n);
  * the leader, another voter becomes the leader. Then a stand-by or a spare takes over the node's role, and
  * the node becomes a spare. The function also turns off role management on this node.
  *
- * If role management is enabled, the node is one of only two voters, and no server can take over its role,
- * the node becomes a stand-by. The other voter can then continue alone. The node becomes a voter again after
- * its next start.
- *
  * The function blocks for at most 16 seconds. Any thread may call it, and dqlite_node_stop interrupts it.
  *
  * Returns DQLITE_OK if everything was handed over. Returns DQLITE_ERROR if the node had to keep the

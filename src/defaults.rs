@@ -30,6 +30,11 @@ pub struct Defaults {
     pub refuses_cut_texts: bool,
     /// Whether a statement fails if the request has too few parameters for it. They are NULL otherwise.
     pub refuses_missing_parameters: bool,
+    /// Whether a directory that was put back from a copy of its files catches up before it votes. A snap
+    /// copies its data at each refresh.
+    pub detects_copies: bool,
+    /// Whether a node stops serving once it finds that a forced recovery has left it out.
+    pub stops_if_left_out: bool,
 }
 
 impl Defaults {
@@ -47,6 +52,8 @@ impl Defaults {
         sends_true_types: true,
         refuses_cut_texts: true,
         refuses_missing_parameters: true,
+        detects_copies: true,
+        stops_if_left_out: true,
     };
 
     /// The defaults of the C API.
@@ -61,5 +68,7 @@ impl Defaults {
         sends_true_types: false,
         refuses_cut_texts: false,
         refuses_missing_parameters: false,
+        detects_copies: false,
+        stops_if_left_out: false,
     };
 }

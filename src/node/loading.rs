@@ -9,6 +9,7 @@
 //!    cluster counts it as a member ([`split_brain`]).
 //! 3. If this node bootstraps a new cluster, it writes the first Raft configuration.
 //! 4. It reads the newest snapshot and the log, as far as [`preloading`](super::preloading) needs them.
+//! 5. It checks whether the files are copies, which may be outdated ([`LockedDirectory::detect_copy`]).
 //!
 //! Damaged files can make the load fail. If automatic recovery is enabled, [`healing`](super::healing) then
 //! checks that the other servers have a leader, which can send the lost data again. If they do, the damaged
@@ -123,7 +124,13 @@ impl Loading<'_> {
         let listener = listen(self.clients, self.socket).map_err(LoadFailure::Other)?;
         let total = directory.bytes_to_load();
         let _meter = self.records.begin_loading(LoadPhase::ReadingDirectory, directory.bytes_read(), total);
-        let (loaded, databases) = self.load(&mut directory)?;
+        let (mut loaded, databases) = self.load(&mut directory)?;
+        if !settings.defaults.detects_copies {
+            directory.end_copy_detection();
+        } else if directory.detect_copy(node.id, &mut loaded)? {
+            let path = directory.path().display();
+            self.records.journal.info(format!("{path} is a copy, so this server catches up before it votes"));
+        }
         let warning = loaded.is_lossy.then(|| Warning {
             text: dropped_entries_warning(directory.path(), &loaded.notes),
             is_urgent: true,

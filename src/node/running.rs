@@ -22,6 +22,7 @@ use super::membership::Membership;
 use super::membership::address_changes::AddressChangeTask;
 use super::membership::id_task::IdTask;
 use super::membership::leader_polling::LeaderPolling;
+use super::membership::left_out::{self, LeftOutTask};
 use super::membership::space::quorum_has_room;
 use super::membership::split_brain::SplitBrainCheck;
 use super::memory;
@@ -148,7 +149,7 @@ impl NodeThreads {
         }
         network_warnings::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
         let id_file = directory.id_file();
-        let membership = membership(node, foreign.is_none().then_some(&id_file))?;
+        let membership = membership(node, settings, foreign.is_none().then_some(&id_file))?;
         let (orders, orders_in) = AdminRequests::new();
         let (log, log_in) = LogReader::new();
         let (inbound, incoming) = mpsc::channel(config::INBOUND_MESSAGES_MAX);
@@ -312,6 +313,9 @@ fn watch_cluster(
     let directory = node.directory.path().to_owned();
     clients.spawn(ReadIndexTask { shared: shared.for_task() }.run());
     clients.spawn(IdTask { shared: shared.for_task(), file: id_file, scrub_period }.run());
+    if settings.defaults.stops_if_left_out {
+        clients.spawn(LeftOutTask { shared: shared.for_task(), directory: directory.clone() }.run());
+    }
     clients.spawn(AddressChangeTask { shared: shared.for_task(), directory }.run());
     clients.spawn(LeaderPolling { shared: shared.for_task() }.run(has_monitor));
     clients.spawn(report::compare_replicas(shared.for_task(), scrub_period));
@@ -328,7 +332,11 @@ fn check_threads(settings: &NodeSettings) -> Result<(), Error> {
 }
 
 /// Creates the node's [`Membership`], with the cluster id that is stored in `id_file`, if there is one.
-fn membership(node: &RawNode, id_file: Option<&store::IdFile>) -> Result<Arc<Membership>, Error> {
+fn membership(
+    node: &RawNode,
+    settings: &NodeSettings,
+    id_file: Option<&store::IdFile>,
+) -> Result<Arc<Membership>, Error> {
     let own = PeerIdentity { id: node.id, address: node.address.clone() };
     let membership = Membership::new(own).with_hints(node.hints());
     let record = match id_file {
@@ -336,6 +344,9 @@ fn membership(node: &RawNode, id_file: Option<&store::IdFile>) -> Result<Arc<Mem
         None => None,
     };
     membership.set_record(record);
+    if settings.defaults.stops_if_left_out {
+        left_out::restore(node.directory.path(), &membership).map_err(Error::failed)?;
+    }
     Ok(Arc::new(membership))
 }
 

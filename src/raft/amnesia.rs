@@ -31,9 +31,10 @@
 //! * The server starts without a log. It cannot know whether it is new or was emptied, so it assumes the
 //!   worst.
 //! * The server finds at startup that files with votes or entries are damaged or missing.
+//! * The server finds at startup that its files are copies, which may be outdated.
 //! * The leader notices that the server has fewer entries than it had acknowledged, and notifies the server
-//!   ([`RequestVoteResult::log_lost`]). This catches a directory that was restored from a backup, which the
-//!   server cannot detect by itself.
+//!   ([`RequestVoteResult::log_lost`]). This catches a whole disk that was rolled back, which the server
+//!   cannot detect by itself.
 //!
 //! The file `past-unknown` in the data directory records amnesia across restarts. The server creates the file
 //! before it stores any term, vote or entry. When the amnesia ends, the server removes the file durably

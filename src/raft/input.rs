@@ -139,6 +139,9 @@ pub enum Input {
     /// Reports that another cluster lists this server as a member. Ignored unless this server is a bootstrap
     /// node that is still alone and has written nothing; see [`amnesia`](super::amnesia).
     ClaimedByOtherCluster,
+    /// Reports that a forced recovery has left this server out. The server becomes a follower without a
+    /// leader, and remains one as long as the caller passes neither ticks nor messages.
+    LeftOut,
     /// Reports that all disk requests up to `seq` are durable.
     Persisted {
         /// Highest durable request.

@@ -337,6 +337,7 @@ impl Raft {
             Input::ConnectionLost { leader } => self.connection_lost(leader),
             Input::CampaignEarly => self.campaign_soon(),
             Input::ClaimedByOtherCluster => self.yield_to_other_cluster(out),
+            Input::LeftOut => self.become_follower(None, out),
             Input::Persisted { seq } => self.persisted(seq, out)?,
             Input::DiskFailed { seq } => self.disk_failed(seq, out)?,
             Input::DiskFull { seq, stored } => self.disk_full(seq, stored, out)?,

@@ -9,6 +9,7 @@
 //! To add a file, add a row here and to both documents.
 
 use super::configuration_file::NEWEST_CONFIGURATION;
+use super::copy_detection::FILE_IDENTITY;
 use super::directory::{AMNESIA_MARK, CLONE_MARK, ENCRYPTION_MARK, LOCK_NAME, OTHER_CLUSTER_MARK};
 use super::dropped_log::is_dropped;
 use super::file_names::StoreFileName;
@@ -39,6 +40,8 @@ pub const NODE_STORE: &str = "node-store";
 pub const BOOTSTRAP_PLAN: &str = "founding.yaml";
 /// Name of the file with the address at which a node that may be a clone has seen its cluster running.
 pub const WAITING_CLONE_MARK: &str = "cluster-seen-at";
+/// Name of the file that keeps a node from serving, because a forced recovery has left it out.
+pub const LEFT_OUT_MARK: &str = "left-out";
 
 /// The role of a file in a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,6 +146,7 @@ static FILES: &[FileTableRow] = {
             Auxiliary,
             "how much of the log readers may see without a leader",
         ),
+        row(&[FILE_IDENTITY], "file_identity", Auxiliary, "shows whether this directory is a copy"),
         row(&[TERM_STARTS], "term_starts", Auxiliary, "where the terms in the snapshot began"),
         row(&[NEWEST_CONFIGURATION], "newest_configuration", Auxiliary, "copy of the newest list of servers"),
         row(
@@ -167,6 +171,7 @@ static FILES: &[FileTableRow] = {
             Auxiliary,
             "another cluster has counted this founder as a member",
         ),
+        row(&[LEFT_OUT_MARK], "left_out_mark", Auxiliary, "left out of a recovery, and serves nobody"),
         row(&[CLONE_MARK], "copy_mark", Auxiliary, "this server runs with another directory"),
         row(
             &[WAITING_CLONE_MARK],

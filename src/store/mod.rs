@@ -84,6 +84,7 @@ mod aside_assessment;
 mod block_frame;
 mod compaction;
 mod configuration_file;
+mod copy_detection;
 mod crc;
 mod directory;
 mod dropped_log;

@@ -198,7 +198,7 @@ pub(super) fn read_term_starts(fs: &dyn Fs, dir: &Path) -> Vec<(Index, Term)> {
     read_small(fs, dir, TERM_STARTS).unwrap_or_default().chunks(SIZE).filter_map(decode).collect()
 }
 
-fn read_small(fs: &dyn Fs, dir: &Path, name: &str) -> Option<Vec<u8>> {
+pub(super) fn read_small(fs: &dyn Fs, dir: &Path, name: &str) -> Option<Vec<u8>> {
     let path = dir.join(name);
     fs.size(&path).ok().filter(|size| *size <= FILE_SIZE_MAX)?;
     fs.read(&path).ok()

@@ -50,11 +50,13 @@
 //!
 //! [cluster id]: ../../docs/internals/glossary.md#cluster-id
 
+use super::copy_detection::FILE_IDENTITY;
 use super::directory::{
     CLONE_MARK, DataDirectory, LockedDirectory, OTHER_CLUSTER_MARK, set_amnesia_mark, write_closed,
 };
 use super::error::{Error, describe};
 use super::file_names::{ClosedName, DataDirectoryListing};
+use super::file_table::LEFT_OUT_MARK;
 use super::fs::{Fs, remove_if_present};
 use super::inspect;
 use super::load::{self, AutoRecovery};
@@ -148,8 +150,9 @@ impl LockedDirectory {
         // cannot have forgotten anything that matters.
         set_amnesia_mark(&*self.fs, &self.path, false).map_err(|e| Error::Recover(format!("io: {e}")))?;
         // Remove the files that block a start. The operator has decided which cluster this directory belongs
-        // to.
-        for mark in [OTHER_CLUSTER_MARK, CLONE_MARK].map(|name| self.path.join(name)) {
+        // to. The other voters start from copies of this directory, which must not give them amnesia.
+        for name in [OTHER_CLUSTER_MARK, CLONE_MARK, LEFT_OUT_MARK, FILE_IDENTITY] {
+            let mark = self.path.join(name);
             if self.fs.size(&mark).is_ok() {
                 let removed = self.fs.remove(&mark).and_then(|()| self.fs.sync_dir(&self.path));
                 removed.map_err(|e| Error::Recover(describe("io: remove", &mark, &e)))?;

@@ -1,5 +1,5 @@
 //! Clients and nodes find the leader through a server of any role, also after the cluster has grown, and
-//! while one of two servers is stopped.
+//! after one of two servers has restarted.
 
 use crate::clock::{expire, has_run};
 use crate::metrics::ask;
@@ -66,7 +66,7 @@ fn a_client_that_keeps_its_connection_learns_the_servers_that_join() {
 }
 
 #[test]
-fn either_of_two_voters_stops_while_the_other_writes_and_gets_its_vote_back() {
+fn either_of_two_voters_keeps_its_vote_when_it_stops_and_writes_resume_when_it_is_back() {
     let all = servers(2);
     let mut nodes = [start(&all[0], &[]), start(&all[1], &all[..1])];
     all[0].blocking("app").execute("CREATE TABLE t (n)", params![]).unwrap();
@@ -77,9 +77,10 @@ fn either_of_two_voters_stops_while_the_other_writes_and_gets_its_vote_back() {
         all[0].blocking("app").execute("INSERT INTO t VALUES (1)", params![]).unwrap();
         let stopped = nodes.iter().position(|node| node.is_leader() == stops_leader).unwrap();
         nodes[stopped].stop_blocking().unwrap();
-        assert_eq!(count(&nodes[1 - stopped], Role::Voter), 1);
-        all[1 - stopped].blocking("app").execute("INSERT INTO t VALUES (1)", params![]).unwrap();
+        assert_eq!(count(&nodes[1 - stopped], Role::Voter), 2);
+        wait_until("no leader", || !nodes[1 - stopped].is_leader());
         nodes[stopped] = start(&all[stopped], &[]);
+        all[1 - stopped].blocking("app").execute("INSERT INTO t VALUES (1)", params![]).unwrap();
     }
     let rows = all[0].blocking("app").query_as::<i64>("SELECT count(*) FROM t", params![]);
     assert_eq!(rows.unwrap(), [4]);

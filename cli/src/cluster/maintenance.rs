@@ -78,6 +78,9 @@ pub struct TransferArguments {
 /// and a stand-by or spare is available, the command promotes that other node to voter in its place. Finally,
 /// the command reports whether you can stop the node without losing the quorum.
 ///
+/// One of only two voters gives up its vote, so that the other goes on alone. New writes are then on a single
+/// disk until you have restarted the node.
+///
 /// For 15 minutes after a drain, role management does not make the drained node a voter or the leader again.
 /// There are two exceptions. The node may replace a voter that fails. And once the node has been restarted,
 /// it becomes a voter if that is needed to spread the voters over the failure domains.
@@ -363,8 +366,10 @@ fn report_drain_result(
     let address = &server.address;
     if !survey.member(server.id).is_some_and(SurveyedMember::is_voter) {
         let command = change.command("assign", &format!("{} voter", server.id));
+        let (_, all) = voters(survey.members.iter());
+        let risk = if all == 1 { " The only voter now commits to a single disk." } else { "" };
         change.report_step(format!(
-            "{address} can be stopped: it has no vote any more. To give it back later: {command}"
+            "{address} can be stopped: it has no vote any more.{risk} To give it back later: {command}"
         ));
         return Ok(());
     }
@@ -372,8 +377,8 @@ fn report_drain_result(
     let (online, _) = voters(survey.others(server.id));
     if (online, all) == (1, 2) {
         bail!(
-            "do not stop {address} without a handover: the cluster needs both of its voters. `dqlite serve` \
-             gives up its vote by itself when it gets SIGTERM. For other programs, add a server first"
+            "do not stop {address}: the cluster needs both of its voters, so writes would wait until it is \
+             back. Add a server first"
         );
     }
     if online <= all / 2 {

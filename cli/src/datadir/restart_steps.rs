@@ -109,8 +109,6 @@ pub fn print(places: &[ServerDirectory], configuration: &Configuration, has_iden
         "     Except after --copy, it may instead start with its old directory if 'dqlite add' follows."
     );
     println!("     It then raises an alarm if its old log has writes that the recovery has dropped.");
-    println!(
-        "Keep the renamed directories until you have checked the data. Do not leave servers running with"
-    );
-    println!("them unless they are added: they could form a second cluster.");
+    println!("Keep the renamed directories until you have checked the data. Servers that run with them can");
+    println!("form a second cluster, unless they notice the recovery or are added.");
 }

@@ -370,6 +370,8 @@ fn each_file_has_a_code_that_never_changes() {
         ("join", "join_mark"),
         ("other-cluster", "other_cluster_mark"),
         ("founding.yaml", "founding_list"),
+        ("left-out", "left_out_mark"),
+        ("file-identity", "file_identity"),
         ("read-leases", "lease_mark"),
         ("tls-in-use", "tls_mark"),
         ("past-unknown", "amnesia_mark"),

@@ -281,7 +281,6 @@ impl RunningAppNode {
     /// servers and:
     ///
     /// * this server is the leader, or
-    /// * this server is one of only two voters, and should leave the voting to the other voter, or
     /// * some server has a lower role than this server, and so can take over its role.
     ///
     /// In all other cases a handover would only wait for servers that may be stopping too.
@@ -291,9 +290,7 @@ impl RunningAppNode {
         let is_below = |other: &raft::ConfiguredServer| {
             own.is_some_and(|own| other.role.steps_below_voter() > own.role.steps_below_voter())
         };
-        let voters = status.servers.iter().filter(|server| server.role == raft::RaftRole::Voter).count();
-        let is_one_of_two = voters == 2 && own.is_some_and(|own| own.role == raft::RaftRole::Voter);
-        status.servers.len() > 1 && (leads || is_one_of_two || status.servers.iter().any(is_below))
+        status.servers.len() > 1 && (leads || status.servers.iter().any(is_below))
     }
 }
 

@@ -32,12 +32,20 @@ pub struct Publisher {
     /// committed.
     stored: Index,
     next_store: Time,
+    /// Whether a recovery has left this server out, so that its databases are outdated and must not be read.
+    pub is_left_out: bool,
 }
 
 impl Publisher {
     /// Creates the publisher of a node that has applied nothing.
     pub fn new(copy: Arc<LocalCopy>) -> Publisher {
-        Publisher { copy, published: (Index(0), false), stored: Index(1), next_store: Time(0) }
+        Publisher {
+            copy,
+            published: (Index(0), false),
+            stored: Index(1),
+            next_store: Time(0),
+            is_left_out: false,
+        }
     }
 
     /// Publishes the initial state. Must be called once the replica has started. `stored` is the position
@@ -73,7 +81,8 @@ impl Publisher {
         let core = replica.core();
         let applied = replica.applied();
         let own = core.status().configuration.get(core.id());
-        let is_readable = own.is_some_and(|own| own.role != RaftRole::Spare) && !replica.must_rewind();
+        let is_readable =
+            own.is_some_and(|own| own.role != RaftRole::Spare) && !replica.must_rewind() && !self.is_left_out;
         let current = (applied, is_readable);
         if std::mem::replace(&mut self.published, current) != current {
             self.copy.set_applied(position(applied, core.term_at(applied).unwrap_or(Term(0))), current.1);

@@ -108,6 +108,9 @@ pub struct Decisions {
     /// Leader of a recovered cluster that has added this server, while the Raft thread gives up the old log
     /// in order to [rejoin](super::rejoin).
     pub rejoins: Option<RecoveredLeader>,
+    /// Explanation for the operator, while this node serves nobody because a recovery has
+    /// [left it out](super::left_out).
+    pub left_out: Option<String>,
     /// Deliberate bug that the simulator has switched on.
     pub defect: Option<IdentityDefect>,
 }
@@ -158,6 +161,11 @@ pub fn is_placeholder(address: &str) -> bool {
 }
 
 impl Decisions {
+    /// Whether this node may read Raft messages and campaign.
+    pub fn takes_part(&self) -> bool {
+        self.participation == Participation::Cleared && self.left_out.is_none()
+    }
+
     /// Returns the admissions of the servers that have changed their address.
     pub fn moved(&self) -> impl Iterator<Item = &AddressAdmission> {
         self.admitted.iter().filter(|admission| admission.reason == AdmissionReason::AddressChanged)
@@ -209,7 +217,7 @@ impl Decisions {
     /// Whether messages from the server `from` may be read. With `doubts_strangers`, a server outside
     /// `configuration` needs an admission; otherwise it needs none.
     pub fn admit(&self, from: &PeerIdentity, configuration: &Configuration, doubts_strangers: bool) -> bool {
-        if self.participation != Participation::Cleared || self.barred.contains(from) {
+        if !self.takes_part() || self.barred.contains(from) {
             return false;
         }
         let is_admitted = || self.admitted.iter().any(|admission| admission.server == *from);

@@ -14,7 +14,8 @@
 //! | [`admissions`] | decides whether the messages of a connecting server may be read |
 //! | [`address_changes`] | decides whether a node at a new address has moved or runs on a cloned disk |
 //! | [`split_brain`] | detects a second cluster that a server has bootstrapped after losing its disk |
-//! | [`rejoin`] | lets a server that a forced recovery has left out return when it is added again |
+//! | [`left_out`] | stops a server that a forced recovery has left out from serving |
+//! | [`rejoin`] | lets such a server return when it is added again |
 //! | [`leader_polling`] | finds the leader for a server that gets no Raft messages |
 //! | [`space`] | asks the voters whether their disks have room for a large transaction |
 //! | [`probe`], [`identity`] | ask the node at an address who it is, for all of the modules above |
@@ -32,6 +33,7 @@ pub mod agreement;
 pub mod id_task;
 pub mod identity;
 pub mod leader_polling;
+pub mod left_out;
 pub mod planted;
 pub mod probe;
 pub mod rejoin;

@@ -4,8 +4,9 @@
 //! A recovery gives the cluster a new *[cluster id]*, so the recovered cluster and the servers that were left
 //! out refuse each other's messages. That keeps old voters from deposing the new leader or overwriting its
 //! log. But LXD and Incus restart all remaining members after a recovery, and add them back with their old
-//! directories. Such a member knows nothing of the recovery. It may even have elected a leader together with
-//! other old voters, and have committed further entries.
+//! directories. Such a member may know nothing of the recovery, because only some [find out that they were
+//! left out](super::left_out). It may even have elected a leader together with other old voters, and have
+//! committed further entries.
 //!
 //! So a server *rejoins* if a leader lists that server as a member, and names the server's cluster id among
 //! its former ids. The server sets its whole log aside, empties its databases, and takes the leader's id.

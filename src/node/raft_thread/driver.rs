@@ -64,8 +64,8 @@ pub struct Driver {
     fence: Arc<FailStop>,
     /// Marker file which says that read leases may still be valid. A clean stop removes it.
     lease_mark: store::LeaseMark,
-    /// Whether this node is on hold because it has a new address and may be a clone. The Raft core then gets
-    /// no ticks, and so does not campaign.
+    /// Whether this node is on hold, because it has a new address and may be a clone, or because a recovery
+    /// has left it out. The Raft core then gets no ticks, and so does not campaign.
     is_on_hold: bool,
     /// Whether this node has bootstrapped a cluster alone, and has written nothing since.
     is_blank: bool,
@@ -217,7 +217,8 @@ impl Driver {
     pub fn begin(&mut self, runtime: &Handle, settings: &NodeSettings) -> Result<(), ReplicaFault> {
         let is_bootstrapped = matches!(settings.bootstrap, Bootstrap::With(_));
         self.ports.membership.hold_if_address_changed();
-        self.is_on_hold = self.ports.membership.admissions.decisions().participation == Participation::OnHold;
+        self.is_on_hold = !self.ports.membership.admissions.decisions().takes_part();
+        self.stop_serving_if_left_out()?;
         if is_bootstrapped {
             self.ports.membership.set_origin(ClusterOrigin::Bootstrapped);
         }
@@ -325,6 +326,7 @@ impl Driver {
         self.outlast_read_leases().await;
         if self.fence.reason().is_none() {
             store_last_snapshot(&self.replica, &mut self.ports, &mut self.sources.store).await;
+            self.ports.store.outdate_copies();
         }
         self.close();
     }
@@ -537,8 +539,8 @@ impl Driver {
             return Err(ReplicaFault(reason));
         }
         self.ports.peers.introduce(self.ports.membership.own(), decisions.record.as_ref());
-        let was_held =
-            std::mem::replace(&mut self.is_on_hold, decisions.participation == Participation::OnHold);
+        let was_held = std::mem::replace(&mut self.is_on_hold, !decisions.takes_part());
+        self.stop_serving_if_left_out()?;
         if was_held && !self.is_on_hold {
             self.ports.membership.set_arrived();
         }
@@ -550,6 +552,17 @@ impl Driver {
         } else {
             Ok(())
         }
+    }
+
+    /// Ends the leadership and the follower reads of a node that a recovery has left out, or allows the reads
+    /// again once the node has been added.
+    fn stop_serving_if_left_out(&mut self) -> Result<(), ReplicaFault> {
+        let explanation = self.ports.membership.admissions.decisions().left_out.clone();
+        let is_left_out = explanation.is_some();
+        self.ports.watcher.set_left_out(explanation);
+        self.publisher.is_left_out = is_left_out;
+        self.publisher.publish(&self.replica);
+        if is_left_out { self.handle(ReplicaEvent::LeftOut) } else { Ok(()) }
     }
 
     /// Answers an offer of a catch-up by difference. The offer is dropped if it has another term, or if

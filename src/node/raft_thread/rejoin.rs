@@ -116,6 +116,7 @@ impl Driver {
         self.ports.membership.admissions.decide(|decisions| {
             decisions.record = Some(leader.record);
             decisions.rejoins = None;
+            decisions.left_out = None;
             decisions.has_started_as_last_voter = false;
             decisions.admitted.clear();
         });

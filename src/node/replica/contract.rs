@@ -257,6 +257,8 @@ pub enum ReplicaEvent<M: StateMachine, S> {
     CampaignEarly,
     /// Another cluster counts this bootstrap node as a member, so the node should rejoin that cluster.
     ClaimedByOtherCluster,
+    /// A forced recovery has left this server out.
+    LeftOut,
     /// Messages to a server may have been lost, because its connection failed or its queue was full.
     Unreachable {
         /// Server to which the messages were addressed.

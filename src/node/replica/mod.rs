@@ -242,6 +242,7 @@ impl<M: StateMachine> Replica<M> {
             ReplicaEvent::ConnectionLost { leader } => Input::ConnectionLost { leader },
             ReplicaEvent::CampaignEarly => Input::CampaignEarly,
             ReplicaEvent::ClaimedByOtherCluster => Input::ClaimedByOtherCluster,
+            ReplicaEvent::LeftOut => Input::LeftOut,
             ReplicaEvent::Unreachable { id } => Input::PeerUnreachable { id },
             ReplicaEvent::SnapshotSent { to, ok } => Input::SnapshotSent { to, ok },
             ReplicaEvent::SnapshotDamaged => Input::RetrySnapshot,

@@ -112,12 +112,15 @@ impl Facts<'_> {
     }
 
     /// Returns the first part of the explanation, and whether that part is all there is to say. That is so if
-    /// this server has a leader or is a spare.
+    /// this server has a leader, is a spare, or was left out of a recovery.
     fn belief(&self) -> (String, bool) {
         let view = self.view;
         let term = self.view.term;
         if let Some(fault) = &self.fault {
             return (format!("This node has stopped working: {fault}."), false);
+        }
+        if let Some(explanation) = &view.left_out {
+            return (format!("There is no leader, because {explanation}."), true);
         }
         match (view.state, view.leader) {
             (ServerState::Leader, _) if view.is_transferring => {

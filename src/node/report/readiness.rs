@@ -35,6 +35,9 @@ impl NodeRecords {
 }
 
 fn obstacle(view: &RaftView, polled_cluster: Option<&PolledCluster>, now: Time) -> Option<String> {
+    if view.left_out.is_some() {
+        return view.left_out.clone();
+    }
     // A spare has no data that could be stale. It only needs to know a leader to which it can send clients.
     if let Some(PolledCluster { leader, at, .. }) = polled_cluster {
         let is_led = leader.is_some() && now.0.saturating_sub(at.0) <= READY_SILENCE_MS;

@@ -82,6 +82,8 @@ pub struct RaftView {
     pub unreachable: BTreeMap<ServerId, String>,
     /// Whether writes are refused for lack of disk space.
     pub is_disk_full: bool,
+    /// Explanation for the operator, while this server serves nobody because a recovery has left it out.
+    pub left_out: Option<String>,
 }
 
 /// The leader and the servers of the cluster, as a spare has found them by polling.

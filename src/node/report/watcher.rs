@@ -109,6 +109,12 @@ impl Watcher {
         self.core_deadline = None;
     }
 
+    /// Records whether a recovery has left this server out, with the explanation for the operator.
+    pub fn set_left_out(&mut self, explanation: Option<String>) {
+        self.is_urgent |= self.view.left_out != explanation;
+        self.view.left_out = explanation;
+    }
+
     /// Records a new connection from another server.
     ///
     /// Servers outside the configuration are ignored, because they could flood the journal. The event names

@@ -18,7 +18,6 @@ use crate::config::{
 };
 use crate::db::clock_ms;
 use crate::net::caller::ServerCallError;
-use crate::node::membership::admissions::Participation;
 use crate::node::raft_thread::admin_requests::AdminRequestError;
 use crate::node::replica::AdminAction;
 use crate::node::shared::NodeHandles;
@@ -37,6 +36,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const LAST_STEPS: Duration = Duration::from_secs(3);
 /// Interval at which the other voters are checked while all of them are loading.
 const LOADING_CHECK_PERIOD: Duration = Duration::from_millis(250);
+/// A handover does not reduce the number of voters below this one. Voters that stop at the same time all
+/// choose the same successor. If each of them then gave up its vote, the successor would commit alone.
+const VOTERS_KEPT: usize = 3;
 
 /// Everything that a server needs to hand over its leadership and role.
 ///
@@ -67,20 +69,13 @@ use AttemptError::{Permanent, Temporary};
 impl Handover {
     /// Runs the handover, for at most [`HANDOVER_TIMEOUT_MS`]. An error says what this server has kept: its
     /// leadership or its role.
-    ///
-    /// # Clusters with two voters
-    ///
-    /// One of two voters may [give up its vote without a successor](HandoverState::may_leave_unreplaced).
-    /// From the start of its handover, such a server refuses the leader's health checks, so that the leader
-    /// does not promote it again before it has stopped. If both voters hand over at the same time, each sees
-    /// the other as offline, and both remain voters.
     pub async fn run(&self) -> Result<(), String> {
         let Ok(_guard) = self.running.try_lock() else {
             return Err("a handover is already running".into());
         };
-        if self.shared.membership.admissions.decisions().participation != Participation::Cleared {
-            // This node may be a clone. The leadership and the role would then belong to its original, and
-            // must not be given away.
+        if !self.shared.membership.admissions.decisions().takes_part() {
+            // If this node is a clone, the leadership and the role belong to its original, and must not be
+            // given away. If a recovery has left this node out, it has neither.
             return Ok(());
         }
         let is_managed = self.settings.disable();
@@ -94,15 +89,9 @@ impl Handover {
             Some(own) if own.role == RaftRole::Spare => return Ok(()),
             Some(_) => {}
         }
-        let purpose = HandoverPurpose::Stop { is_managed };
-        let state = self.state(purpose, &servers, leadership.is_leading());
-        let partner = self.other_voters(&servers).next().filter(|_| state.may_leave_unreplaced());
-        if let Some(partner) = partner {
-            self.shared.records.begin_leaving();
-            self.check_partner(partner).await?;
-        }
+        let state = self.state(&servers, leadership.is_leading());
         let mut has_transferred = false;
-        let result = self.take_steps(state, servers, &mut has_transferred, deadline).await;
+        let result = self.take_steps(state, servers, is_managed, &mut has_transferred, deadline).await;
         result.map_err(|e| if has_transferred { format!("leadership was given up, but {e}") } else { e })
     }
 
@@ -112,6 +101,7 @@ impl Handover {
         &self,
         mut state: HandoverState,
         mut servers: Vec<ConfiguredServer>,
+        is_managed: bool,
         has_transferred: &mut bool,
         deadline: Instant,
     ) -> Result<(), String> {
@@ -123,16 +113,17 @@ impl Handover {
                 let soon = deadline.min(Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS));
                 let fetched = retry(soon, || self.servers(soon)).await;
                 servers = fetched.map_err(|e| format!("this server keeps its role: {e}"))?;
-                state = self.state(state.purpose, &servers, false);
+                state = self.state(&servers, false);
             }
             match (state.next_step(), state.succession) {
                 (HandoverStep::TransferLeadership, Succession::Promoted(successor)) => {
+                    // The only voter refuses health checks from now on, so that its successor does not
+                    // promote it again before it has stopped.
                     self.shared.records.begin_leaving();
                     self.transfer(Some(successor), deadline).await?;
                     state.leads = false;
                 }
                 (HandoverStep::TransferLeadership, _) => {
-                    let is_managed = state.purpose == HandoverPurpose::Stop { is_managed: true };
                     self.transfer_to_best_voter(&servers, is_managed, deadline).await?;
                     state.leads = false;
                     *has_transferred = true;
@@ -147,20 +138,20 @@ impl Handover {
                     }
                 }
                 (HandoverStep::Demote(role), Succession::Promoted(successor)) => {
-                    return self.assign(self.id, role, deadline).await.map_err(|e| {
+                    let voters_min = match state.role {
+                        RaftRole::Voter => VOTERS_KEPT.min(state.other_voters + 1),
+                        _ => 0,
+                    };
+                    return self.assign(self.id, role, voters_min, deadline).await.map_err(|e| {
                         format!(
                             "server {successor} has taken over, but this one is no {} yet: {e}",
                             role.name()
                         )
                     });
                 }
-                (HandoverStep::Demote(role), _) => {
-                    self.shared.records.begin_leaving();
-                    let assigned = self.assign(self.id, role, deadline).await;
-                    return assigned
-                        .map_err(|e| format!("{no_successor}, and the other voter cannot go on alone: {e}"));
+                (HandoverStep::Demote(_) | HandoverStep::KeepRole | HandoverStep::KeepLeadership, _) => {
+                    return Err(no_successor);
                 }
-                (HandoverStep::KeepRole | HandoverStep::KeepLeadership, _) => return Err(no_successor),
                 (HandoverStep::Done, _) => return Ok(()),
             }
         }
@@ -168,11 +159,11 @@ impl Handover {
 
     /// Returns the state of a handover in the configuration `servers`, before any promotion. The other voters
     /// count as online, because each step checks the servers that it needs.
-    fn state(&self, purpose: HandoverPurpose, servers: &[ConfiguredServer], leads: bool) -> HandoverState {
+    fn state(&self, servers: &[ConfiguredServer], leads: bool) -> HandoverState {
         let own = servers.iter().find(|server| server.id == self.id);
         let other_voters = self.other_voters(servers).count();
         HandoverState {
-            purpose,
+            purpose: HandoverPurpose::Stop,
             role: own.map_or(RaftRole::Spare, |own| own.role),
             leads,
             other_voters,
@@ -208,20 +199,6 @@ impl Handover {
             self.transfer(None, deadline).await?;
         }
         Ok(())
-    }
-
-    /// Fails if `partner`, the only other voter, is offline or is stopping too, because no change can be
-    /// committed without it. If the health check does not finish in time, the partner's state is unknown and
-    /// the handover goes ahead.
-    async fn check_partner(&self, partner: &ConfiguredServer) -> Result<(), String> {
-        let soon = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
-        match timeout(soon, self.poller.poll(std::slice::from_ref(partner))).await {
-            Ok(Ok(members)) if members.iter().all(|member| member.online.is_none()) => Err(format!(
-                "this server keeps its role of a voter: the other voter, server {}, is offline or stops too",
-                partner.id
-            )),
-            _ => Ok(()),
-        }
     }
 
     /// Checks the voters, and returns the result. Fails if too few voters are online to elect another leader,
@@ -309,7 +286,7 @@ impl Handover {
             why = match condition {
                 CandidateCondition::FullDisk => format!("the disk of server {id} is full"),
                 CandidateCondition::Loading => format!("server {id} is still loading its data"),
-                CandidateCondition::Fit => match self.assign(id, role, deadline - LAST_STEPS).await {
+                CandidateCondition::Fit => match self.assign(id, role, 0, deadline - LAST_STEPS).await {
                     Ok(()) => return Ok(id),
                     Err(error) => format!("server {id} could not take it: {error}"),
                 },
@@ -322,7 +299,14 @@ impl Handover {
     }
 
     /// Assigns a role through the current leader. Retries this after temporary errors until `deadline`.
-    async fn assign(&self, id: ServerId, role: RaftRole, deadline: Instant) -> Result<(), String> {
+    /// Fails if the cluster has fewer than `voters_min` voters besides this server.
+    async fn assign(
+        &self,
+        id: ServerId,
+        role: RaftRole,
+        voters_min: usize,
+        deadline: Instant,
+    ) -> Result<(), String> {
         retry(deadline, || async move {
             // An earlier attempt may have succeeded although its response was lost.
             let servers = self.servers(deadline).await?;
@@ -330,6 +314,9 @@ impl Handover {
                 None => return Err(Permanent("it was removed".into())),
                 Some(server) if server.role == role => return Ok(()),
                 Some(_) => {}
+            }
+            if self.other_voters(&servers).count() < voters_min {
+                return Err(Permanent("another voter has left too, so the cluster needs this vote".into()));
             }
             if self.shared.resources.leadership.is_leading() {
                 return self
@@ -437,14 +424,17 @@ mod tests {
         refused: u64,
     ) -> (Result<(), String>, Vec<String>) {
         let cluster = FakeCluster::new(roles, leader, offline, refused);
-        let handover = Handover {
+        (handover_of(&cluster, settings).run().await, cluster.take_steps())
+    }
+
+    fn handover_of(cluster: &Arc<FakeCluster>, settings: Arc<RoleSettings>) -> Handover {
+        Handover {
             id: ServerId(1),
             settings,
             shared: cluster.shared(),
             poller: Arc::new(HealthChecker::new(ServerId(1), cluster.connect(), Arc::default())),
             running: Mutex::default(),
-        };
-        (handover.run().await, cluster.take_steps())
+        }
     }
 
     #[tokio::test]
@@ -490,24 +480,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_of_two_voters_gives_up_its_vote_unless_the_other_is_offline() {
-        let (outcome, steps) = hand_over(&[Voter, Voter], 2, 0, 0).await;
-        assert!(outcome.is_err() && steps.is_empty(), "nobody would give the vote back: {steps:?}");
-        let hand_over = |roles, leader, offline, refused| {
+    async fn a_voter_keeps_its_vote_if_another_has_left_with_the_same_successor() {
+        let cluster = FakeCluster::new(&[Voter, Voter, Spare, Voter], 2, 0, 0);
+        let handover = handover_of(&cluster, Arc::default());
+        // Servers 1 and 3 have both promoted server 4, and server 3 has given up its vote first.
+        let before = crate::node::testing::configuration(&[Voter, Voter, Voter, Standby]).servers;
+        let succession = Succession::Promoted(ServerId(4));
+        let state = HandoverState { succession, ..handover.state(&before, false) };
+        let deadline = Instant::now() + crate::node::testing::max_wait();
+        let outcome = handover.take_steps(state, before, true, &mut false, deadline).await;
+        assert!(outcome.unwrap_err().contains("another voter has left too"));
+        assert!(cluster.take_steps().is_empty());
+    }
+
+    #[tokio::test]
+    async fn one_of_two_voters_keeps_its_vote_also_with_role_management() {
+        for (roles, leader, offline, expected) in [
+            (&[Voter, Voter][..], 1, 0, &["server 2 leads"][..]),
+            (&[Voter, Voter], 2, 0, &[]),
+            (&[Voter, Voter, Spare], 2, 3, &[]),
+        ] {
             let settings = Arc::<RoleSettings>::default();
             settings.enable();
-            hand_over_with(settings, roles, leader, offline, refused)
-        };
-        let (outcome, steps) = hand_over(&[Voter, Voter], 1, 0, 0).await;
-        assert_eq!(outcome, Ok(()));
-        assert_eq!(steps, ["server 2 leads", "server 1: stand-by"]);
-        let (outcome, steps) = hand_over(&[Voter, Voter, Spare], 2, 3, 0).await;
-        assert_eq!(outcome, Ok(()));
-        assert_eq!(steps, ["server 1: stand-by"]);
-        for leader in [1, 2] {
-            let (outcome, steps) = hand_over(&[Voter, Voter], leader, 2, 0).await;
-            assert!(outcome.unwrap_err().contains("server 2, is offline"));
-            assert!(steps.is_empty(), "{steps:?}");
+            let (outcome, steps) = hand_over_with(settings, roles, leader, offline, 0).await;
+            assert!(outcome.unwrap_err().contains("keeps its role of a voter"));
+            assert_eq!(steps, expected);
         }
     }
 }

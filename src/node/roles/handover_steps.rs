@@ -18,8 +18,9 @@
 //! to S2. Then S4 becomes a voter, and finally S1 loses its vote. When S1 stops, the cluster still has three
 //! running voters. The leadership is transferred first, so that clients need not wait for the other steps.
 //!
-//! Without a successor, the leaving server normally keeps its role. Roles persist across restarts, so giving
-//! up the role would leave the cluster short of a voter or stand-by even after the server is back.
+//! Without a successor, a server that stops keeps its role. If one of two voters gave up its vote, the other
+//! would acknowledge commits that are on a single disk. So the other voter waits, unless an operator has
+//! chosen otherwise with `dqlite drain`.
 //!
 //! # A stop and a drain
 //!
@@ -32,7 +33,7 @@
 //! |---|---|---|
 //! | roles that are passed on | voter and stand-by | voter |
 //! | role after a successor has taken over | spare | stand-by, because the server keeps running |
-//! | who gives up a vote without a successor | one of two voters, if roles are managed | one of 2n voters |
+//! | who gives up a vote without a successor | nobody | one of 2n voters |
 
 use super::rules::{CheckedServer, Fitness, successors};
 use crate::raft::{RaftRole, ServerId};
@@ -41,10 +42,7 @@ use crate::raft::{RaftRole, ServerId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandoverPurpose {
     /// The node is stopping.
-    Stop {
-        /// Whether role management is on, which can give the server its vote back after a restart.
-        is_managed: bool,
-    },
+    Stop,
     /// An operator runs `dqlite drain`.
     Drain,
 }
@@ -98,7 +96,7 @@ impl HandoverState {
     /// Returns what to do next.
     pub fn next_step(&self) -> HandoverStep {
         let has_duties = match self.purpose {
-            HandoverPurpose::Stop { .. } => self.role != RaftRole::Spare,
+            HandoverPurpose::Stop => self.role != RaftRole::Spare,
             HandoverPurpose::Drain => self.role == RaftRole::Voter,
         };
         let has_successor = matches!(self.succession, Succession::Promoted(_));
@@ -119,18 +117,13 @@ impl HandoverState {
         }
     }
 
-    /// Whether the leaving server is a voter that gives up its vote even without a successor.
+    /// Whether the leaving server is a drained voter that gives up its vote even without a successor.
     ///
     /// That helps only if the number of voters is even. One of four voters lowers the quorum from three to
     /// two, and one of two voters lets the other continue alone. With three voters, the quorum would stay at
-    /// two. A stop gives up its vote only if the cluster would otherwise halt, and only with role management,
-    /// because nobody else would make the server a voter again after its restart.
-    pub fn may_leave_unreplaced(&self) -> bool {
-        let is_useful = match self.purpose {
-            HandoverPurpose::Stop { is_managed } => is_managed && self.other_voters == 1,
-            HandoverPurpose::Drain => self.other_voters % 2 == 1,
-        };
-        self.role == RaftRole::Voter && is_useful
+    /// two.
+    fn may_leave_unreplaced(&self) -> bool {
+        self.purpose == HandoverPurpose::Drain && self.other_voters % 2 == 1
     }
 
     /// Whether the other voters could commit by themselves after the leaving server has lost its vote.
@@ -189,30 +182,30 @@ mod tests {
 
     #[test]
     fn each_state_has_its_next_step() {
-        let purposes = [Stop { is_managed: false }, Stop { is_managed: true }, Drain];
+        let purposes = [Stop, Drain];
         // The numbers are those of the other voters that are online, and of all other voters.
         for (role, leads, (other_voters_online, other_voters), succession, expected) in [
-            (Spare, FOLLOWS, (3, 3), Untried, [Done; 3]),
-            (Spare, FOLLOWS, (3, 3), REPLACED, [Done; 3]),
-            (Standby, FOLLOWS, (3, 3), Untried, [PromoteSuccessor(Standby), PromoteSuccessor(Standby), Done]),
-            (Standby, FOLLOWS, (3, 3), REPLACED, [Demote(Spare), Demote(Spare), Done]),
-            (Standby, FOLLOWS, (1, 1), Failed, [KeepRole, KeepRole, Done]),
+            (Spare, FOLLOWS, (3, 3), Untried, [Done; 2]),
+            (Spare, FOLLOWS, (3, 3), REPLACED, [Done; 2]),
+            (Standby, FOLLOWS, (3, 3), Untried, [PromoteSuccessor(Standby), Done]),
+            (Standby, FOLLOWS, (3, 3), REPLACED, [Demote(Spare), Done]),
+            (Standby, FOLLOWS, (1, 1), Failed, [KeepRole, Done]),
             // The leadership moves as soon as there is a voter to take it.
-            (Voter, LEADS, (2, 2), Untried, [TransferLeadership; 3]),
-            (Voter, LEADS, (0, 0), Untried, [PromoteSuccessor(Voter); 3]),
-            (Voter, LEADS, (0, 1), Untried, [PromoteSuccessor(Voter); 3]),
-            (Voter, LEADS, (0, 0), REPLACED, [TransferLeadership; 3]),
-            (Voter, LEADS, (2, 2), Failed, [TransferLeadership; 3]),
-            (Voter, LEADS, (0, 0), Failed, [KeepLeadership; 3]),
+            (Voter, LEADS, (2, 2), Untried, [TransferLeadership; 2]),
+            (Voter, LEADS, (0, 0), Untried, [PromoteSuccessor(Voter); 2]),
+            (Voter, LEADS, (0, 1), Untried, [PromoteSuccessor(Voter); 2]),
+            (Voter, LEADS, (0, 0), REPLACED, [TransferLeadership; 2]),
+            (Voter, LEADS, (2, 2), Failed, [TransferLeadership; 2]),
+            (Voter, LEADS, (0, 0), Failed, [KeepLeadership; 2]),
             // A follower is replaced.
-            (Voter, FOLLOWS, (2, 2), Untried, [PromoteSuccessor(Voter); 3]),
-            (Voter, FOLLOWS, (3, 3), REPLACED, [Demote(Spare), Demote(Spare), Demote(Standby)]),
-            (Voter, FOLLOWS, (1, 2), REPLACED, [Demote(Spare), Demote(Spare), KeepRole]),
+            (Voter, FOLLOWS, (2, 2), Untried, [PromoteSuccessor(Voter); 2]),
+            (Voter, FOLLOWS, (3, 3), REPLACED, [Demote(Spare), Demote(Standby)]),
+            (Voter, FOLLOWS, (1, 2), REPLACED, [Demote(Spare), KeepRole]),
             // One of two, three and four voters has no successor.
-            (Voter, FOLLOWS, (1, 1), Failed, [KeepRole, Demote(Standby), Demote(Standby)]),
-            (Voter, FOLLOWS, (2, 2), Failed, [KeepRole; 3]),
-            (Voter, FOLLOWS, (2, 3), Failed, [KeepRole, KeepRole, Demote(Standby)]),
-            (Voter, FOLLOWS, (1, 3), Failed, [KeepRole; 3]),
+            (Voter, FOLLOWS, (1, 1), Failed, [KeepRole, Demote(Standby)]),
+            (Voter, FOLLOWS, (2, 2), Failed, [KeepRole; 2]),
+            (Voter, FOLLOWS, (2, 3), Failed, [KeepRole, Demote(Standby)]),
+            (Voter, FOLLOWS, (1, 3), Failed, [KeepRole; 2]),
         ] {
             for (purpose, expected) in purposes.into_iter().zip(expected) {
                 let state =

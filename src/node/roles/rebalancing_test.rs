@@ -169,6 +169,16 @@ fn the_leadership_waits_a_while_for_the_lightest_voter() {
 }
 
 #[test]
+fn a_drained_server_does_not_become_the_second_voter() {
+    let drained = Fitness { is_withdrawn: true, ..FIT };
+    let promotes = |id| Some(RoleStep::Required(change(id, Voter)));
+    let two = cluster(&[(Voter, 1, 0), (Standby, 1, 0)]);
+    assert_eq!((first_step(&two, 1, drained), first_step(&two, 1, FIT)), (None, promotes(1)));
+    let three = cluster(&[(Voter, 1, 0), (Voter, 1, 0), (Standby, 1, 0)]);
+    assert_eq!(first_step(&three, 2, drained), promotes(2));
+}
+
+#[test]
 fn a_voter_that_is_leaving_is_the_surplus_voter_even_if_it_is_alone_in_its_domain() {
     let members = cluster(&[(Voter, 1, 0), (Voter, 2, 0), (Voter, 3, 0), (Voter, 1, 0)]);
     let drained = Fitness { is_withdrawn: true, ..FIT };

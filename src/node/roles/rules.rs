@@ -16,7 +16,8 @@
 //! The plan gives each server the role that it should finally have:
 //!
 //! 1. An offline server becomes a spare, unless the section "Keeping an offline voter" applies.
-//! 2. If there are too few voters, the best online server that is not a voter becomes a voter.
+//! 2. If there are too few voters, the best online server that is not a voter becomes a voter. A drained
+//!    server does not become the second voter, because the operator wants the first to go on alone.
 //! 3. If there are too many voters, the worst voter becomes a spare, or a stand-by if there are too few
 //!    stand-bys. The leader always remains a voter.
 //! 4. The number of stand-bys is adjusted in the same way, by promoting spares and demoting to spares.
@@ -394,11 +395,14 @@ impl RolePlan<'_> {
     }
 
     fn grow(&mut self, role: RaftRole, target: usize) {
+        let has_sole_voter = count_voters(self.members) == 1;
         while self.holders(role).count() < target {
             // A voter with a full disk would enlarge the quorum without storing any entry. Beside a failed
-            // voter, that would stop all writes.
-            let may_hold =
-                |position: &usize| role != RaftRole::Voter || !self.fitness[*position].has_full_disk;
+            // voter, that would stop all writes. So would a second voter that is about to be stopped.
+            let may_hold = |position: &usize| {
+                let Fitness { has_full_disk, is_withdrawn, .. } = self.fitness[*position];
+                role != RaftRole::Voter || !(has_full_disk || is_withdrawn && has_sole_voter)
+            };
             let best =
                 self.candidates(role).filter(may_hold).min_by_key(|&position| self.rank(position, role));
             let Some(best) = best else { return };

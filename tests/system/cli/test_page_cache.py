@@ -144,7 +144,8 @@ def test_cached_commits_that_the_leader_lacks_are_given_up(serve, work, snapshot
         cluster.exec_repeatable(f"REPLACE INTO t VALUES ({number})")
     for node in cluster.members:
         node.kill()
-        shutil.copytree(node.directory, work / f"old-{node.id}")
+        # Without this file, the copy is as hard to detect as a disk that was rolled back.
+        (shutil.copytree(node.directory, work / f"old-{node.id}") / "file-identity").unlink()
     for node in cluster.members:
         node.start()
     cluster.lead(ahead)

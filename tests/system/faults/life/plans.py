@@ -10,6 +10,7 @@ import condition_steps
 import damage_steps
 import deployment_steps  # noqa: F401
 import loss_steps  # noqa: F401
+import membership_steps  # noqa: F401
 import page_cache_steps  # noqa: F401
 import placement_steps
 import sql_steps  # noqa: F401

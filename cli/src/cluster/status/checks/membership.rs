@@ -257,7 +257,7 @@ fn foreign_node(Foreign { address, cluster, is_left_out }: &Foreign) -> Finding 
     let id = cluster.map(|id| format!(", {id}")).unwrap_or_default();
     if *is_left_out {
         let text = format!(
-            "{address} was left out when this cluster was recovered, and still runs the cluster from before \
+            "{address} was left out when this cluster was recovered, and still has the cluster from before \
              the recovery{id}. It rejoins once you add it with `dqlite add`; see \"Members that were left \
              out\" in docs/guide/recovery.md. If it does not, stop it, rename its directory, and let it join \
              with a new one."
