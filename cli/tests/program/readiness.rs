@@ -83,6 +83,8 @@ fn commits_that_a_leader_lacks_are_kept_with_an_alarm_until_they_are_moved_away(
     lagging.kill();
     rolled_back.kill();
     crate::copy(&rolled_back.directory, &copy);
+    // Without this file, the copy is as hard to detect as a disk that was rolled back.
+    fs::remove_file(copy.join("file-identity")).unwrap();
     rolled_back.start().unwrap();
     sql(&list, "INSERT INTO t VALUES ('lost')");
     let read = ["-s", &up_to_date.address, "--max-age", "any", "app", "SELECT count(*) FROM t"];
