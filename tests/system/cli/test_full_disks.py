@@ -1,14 +1,16 @@
-"""`dqlite status` names a full disk, and votes and the leadership go to the nodes that have space."""
+"""Nodes get by with little space. `dqlite status` names a full disk, and roles go to nodes with space."""
 
 import contextlib
+import itertools
 import json
 import shutil
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 
-from cluster import PATIENCE_S, SPARE, STANDBY, STEADY_MS, VOTER, wait_for
+from cluster import PATIENCE_S, SPARE, STANDBY, STEADY_MS, VOTER, Client, Refused, wait_for
 from harness.served import ServedCluster
 
 pytestmark = pytest.mark.inside("small_disks")
@@ -212,3 +214,85 @@ def test_a_leader_with_a_full_disk_loses_the_leadership_and_its_vote(form, await
         wait_for("the demotion", lambda: role_of(cluster, first) == STANDBY, seconds=2 * PATIENCE_S)
         write_megabytes(cluster, 1)
         await_status(cluster, first)
+
+
+def move_to_small_disk(run, work, node):
+    """Moves the directory of a stopped node to a disk of its own."""
+    disk = work / "disk"
+    disk.mkdir()
+    run("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", disk)
+    node.directory = Path(shutil.move(node.directory, disk))
+
+
+def test_a_voter_catches_up_on_a_disk_that_holds_the_data_but_not_the_missed_log(serve, run, work):
+    cluster = serve(3, "--network-latency=100ms")
+    write_megabytes(cluster, 14)
+    leader = cluster.leader()
+    tight, other = [node for node in cluster.members if node is not leader]
+    tight.kill()
+    move_to_small_disk(run, work, tight)
+    for _ in range(50):
+        cluster.exec_repeatable("UPDATE t SET v = randomblob(1000000) WHERE rowid <= 2")
+    other.kill()
+    # A newly elected leader sends its log, and not only the pages that differ.
+    wait_for("the leader to step down", lambda: cluster.find_leader() is not leader)
+    with filled(tight, left=75 << 20):
+        tight.start()
+        wait_for("a leader", cluster.find_leader)
+        cluster.exec_repeatable("REPLACE INTO t (rowid, v) VALUES (1, 'after')")
+        assert "far behind" not in tight.log.read_text()
+        cluster.lead(tight)
+        assert cluster.query("SELECT count(*), sum(v = 'after') FROM t") == [(14, 1)]
+
+
+def test_a_nearly_full_disk_settles(form, await_status):
+    cluster = form(1)
+    [node] = cluster.members
+    write_megabytes(cluster, 18)
+    cluster.exec("CREATE TABLE small (v)")
+    wait_for("the spare segments", lambda: len(list(node.directory.glob("open-*"))) == 3)
+
+    def is_accepted(sql):
+        with Client(node.address) as client:
+            client.open(cluster.database)
+            try:
+                client.exec(sql)
+            except Refused as refusal:
+                assert "disk is full" in refusal.text
+                return False
+        return True
+
+    # Neither a further segment fits, nor the snapshot that would free the log.
+    with filled(node, left=(8 << 20) - 100_000):
+        update = "UPDATE t SET v = randomblob(80000) WHERE rowid = 1"
+        wait_for("a refusal", lambda: not is_accepted(update), pause_s=0.01)
+        results = []
+        for _ in range(100):
+            results.append(is_accepted("INSERT INTO small VALUES (1)"))
+            time.sleep(0.03)
+        assert sum(one != other for one, other in itertools.pairwise(results)) <= 2, results
+        await_status(cluster, node)
+        assert node.log.read_text().count("writing a snapshot failed") <= 3
+    wait_for("a write", lambda: is_accepted("INSERT INTO small VALUES (1)"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_data", [False, True], ids=["snapshot", "difference"])
+def test_pages_of_the_leader_that_do_not_fit_are_a_full_disk(has_data, form, await_status):
+    cluster = form(2, BY_HAND, "--disk-mode", "--snapshot-threshold", 4, "--snapshot-trailing", 4)
+    other = cluster.members[1]
+    cluster.exec("CREATE TABLE t (v)")
+    if has_data:
+        assign(cluster, other, STANDBY)
+        await_status(cluster)
+        assign(cluster, other, SPARE)
+    # The compressed snapshot is small.
+    for _ in range(20):
+        cluster.exec("INSERT INTO t VALUES (printf('%.*c', 1000000, 'x'))")
+    wait_for("a snapshot", lambda: cluster.query("SELECT snapshot_index > 12 FROM dqlite_status") == [(1,)])
+    with filled(other, left=20 << 20):
+        assign(cluster, other, STANDBY)
+        found = await_status(cluster, other)
+        assert found["servers"][1]["loading"] is None
+        assert "where disk mode keeps them" in other.log.read_text()
+    await_status(cluster)

@@ -6,6 +6,7 @@ import shutil
 import socket
 import threading
 import time
+from pathlib import Path
 
 import pytest
 
@@ -91,6 +92,31 @@ def transfer_under_way(cluster, node, size):
         f"WHERE address = '{node.address}' AND transfer_size >= {size}"
     )
     return wait_for("a transfer", lambda: cluster.query(sql), pause_s=0.1)[0]
+
+
+@pytest.mark.inside("small_disks")
+def test_a_leader_with_a_full_disk_hands_over_while_it_promotes_a_loading_node(
+    serve, launch, line, run, work
+):
+    cluster = serve(3, "--voters", 5)
+    cluster.wait_for_voters(3)
+    cluster.allow_elections()
+    disk = work / "disk"
+    disk.mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", disk)
+    full = cluster.members[-1]
+    full.kill()
+    full.directory = Path(shutil.move(full.directory, disk))
+    full.start()
+    cluster.lead(full)
+    fill(cluster, 12)
+    line.throttle_after = MB
+    new = join(cluster, launch, line, "--voters", 5)
+    transfer_under_way(cluster, new, MB // 2)
+    (disk / "ballast").write_bytes(bytes(shutil.disk_usage(disk).free - 65536))
+    wait_for("another leader", lambda: cluster.find_leader() not in (full, None))
+    cluster.exec_repeatable("REPLACE INTO t (rowid, v) VALUES (1, 1)")
+    assert role(cluster, new) == SPARE
 
 
 def test_a_dead_node_is_removed_while_its_successor_shows_its_progress(serve, launch, line, dqlite):

@@ -3,9 +3,9 @@
     life.py DIRECTORY KIND FIRST_SEED COUNT MINUTES WORKERS
 
 KIND is "clusters" (world.py), "placements" (only the clusters with role management), "conditions" (clusters
-in which half of the steps are from condition_steps.py), "short" (a few fixed lives) or "deployments"
-(deployment.py). No life begins after MINUTES. A seed gives a profile and a list of steps (plans.py), which
-mix what users and operators do with accidents. The rules are:
+in which half of the steps are from condition_steps.py and room_steps.py), "short" (a few fixed lives) or
+"deployments" (deployment.py). No life begins after MINUTES. A seed gives a profile and a list of steps
+(plans.py), which mix what users and operators do with accidents. The rules are:
 
 * A node that serves has every acknowledged commit, or has said what it lost. `check` predicts a start.
 * Only an operator or a host of the C API gives up a commit that a node has recorded (losses.py).

@@ -13,6 +13,7 @@ import loss_steps  # noqa: F401
 import membership_steps  # noqa: F401
 import page_cache_steps  # noqa: F401
 import placement_steps
+import room_steps
 import sql_steps  # noqa: F401
 import steps  # noqa: F401
 import volume_steps  # noqa: F401
@@ -193,7 +194,8 @@ def plan(kind, seed):
     names = fitting(profile)
     chosen = source.choices(names, [STEPS[name].weight for name in names], k=STEPS_PER_LIFE - 1)
     if kind == "conditions":
-        conditions = [name for name in names if STEPS[name].play.__module__ == condition_steps.__name__]
+        modules = condition_steps.__name__, room_steps.__name__
+        conditions = [name for name in names if STEPS[name].play.__module__ in modules]
         chosen[::2] = source.choices(conditions or names, k=len(chosen[::2]))
     chosen.insert(source.randrange(STEPS_PER_LIFE), due)
     return profile._replace(scrubs=bool(damage_steps.SCRUBBING & set(chosen))), chosen

@@ -30,8 +30,8 @@ def causes_of(world):
 
 def find_untruth(world):
     """Returns what is wrong with the present status, or `None`."""
-    # A nearly full disk can fill and become free with each write, including the probe below. It is in a
-    # steady state only if its node calls it full both before and after the status.
+    # A write can fill a nearly full disk, and a snapshot can free it at any moment. It is in a steady state
+    # only if its node calls it full both before and after the status.
     full = [machine for machine in world.full if machine.running() and machine.says_full()]
     report = world.status()
     full = [machine for machine in full if machine.says_full()]
@@ -48,6 +48,9 @@ def find_untruth(world):
         is_due = own or cause == DOWN or (cause == FULL and machine in full)
         if is_due and not any(re.search(cause, text) for text in own):
             return f"status does not name the real cause: {cause!r} for {machine.address} in {problems}"
+    for server in report["servers"]:
+        if server["disk_full"] and server["loading"]:
+            return f"status says that a node with a full disk is loading: {server}"
     has_majority = 2 * len(world.healthy()) > len(world.machines)
     for text in problems:
         is_consequence = text.startswith(NO_LEADER) and not has_majority
