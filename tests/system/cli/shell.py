@@ -135,7 +135,7 @@ def files_are_imported_as_by_sqlite3():
                      "wrong.csv:4: not imported: 3 values", "wrong.csv:5: not imported: datatype", "Error: line 1: 3 rows of wrong.csv"]:
             assert text in error, error
         assert run("SELECT id, note FROM known WHERE id > 12000") == "12001|\n12002|<nil>\n"
-        run(typed="BEGIN;\n.import wrong.csv other\nROLLBACK;", folder=folder)
+        run(typed="BEGIN;\n.import --skip 3 wrong.csv other\nROLLBACK;", folder=folder)
         assert "other" not in run(".tables")
         assert "use: .import" in run(".import wrong.csv", code=1)
         # What the shell writes as CSV comes back: NULL is an empty text then, as in sqlite3.

@@ -3,6 +3,7 @@
 import time
 
 from catalogue import is_deployed, require, step
+
 from cluster import PATIENCE_S, C, Client, Refused
 
 # Statements that fail, each with a part of its message. Slot 1 has a row.
