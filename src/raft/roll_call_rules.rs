@@ -135,7 +135,8 @@ impl Raft {
         let term = replies.values().map(|server| server.term).fold(self.term, Term::max);
         let obstacle = self.find_obstacle(replies, &configurations, term, end);
         // A caller that is behind knows of the most complete log only where it ends.
-        let is_certain = matches!(obstacle, Some(RollCallObstacle::CommitMissing(_, index)) if index > end.1);
+        let is_certain =
+            matches!(obstacle, Some(RollCallObstacle::CommitMissing(_, index)) if index >= end.1);
         if end > own_end && (obstacle.is_some() || !is_committed) && !is_certain {
             return RollCallOutcome::NothingToDo;
         }

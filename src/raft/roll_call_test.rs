@@ -52,9 +52,13 @@ fn first_leader_with(
 /// Runs servers 1, 2 and so on for a minute. Returns the first leader, or else the obstacles that the servers
 /// name.
 fn run(starts: Vec<Start>) -> Result<u64, Vec<RollCallObstacle>> {
-    run_with(starts, false)
+    run_with(starts, false).map_err(|mut obstacles| {
+        obstacles.dedup();
+        obstacles
+    })
 }
 
+/// Does the same with the given defaults, and returns one obstacle for each server that names any.
 fn run_with(starts: Vec<Start>, gives_up_commits: bool) -> Result<u64, Vec<RollCallObstacle>> {
     let mut servers = BTreeMap::new();
     let mut inputs = VecDeque::new();
@@ -80,9 +84,7 @@ fn run_with(starts: Vec<Start>, gives_up_commits: bool) -> Result<u64, Vec<RollC
             }
         }
     }
-    let mut obstacles: Vec<_> = servers.values().filter_map(Raft::roll_call_obstacle).collect();
-    obstacles.dedup();
-    Err(obstacles)
+    Err(servers.values().filter_map(Raft::roll_call_obstacle).collect())
 }
 
 /// Returns the start of a server that has lost the entries after `log`.
@@ -225,7 +227,7 @@ fn the_voters_continue_only_with_a_log_that_has_every_recorded_commit() {
     }
     for missing in [(4, 3), (3, 2)] {
         let obstacle = RollCallObstacle::CommitMissing(ServerId(1), Index(missing.0));
-        assert_eq!(run(starts(missing)), Err(vec![obstacle]), "{missing:?}");
+        assert_eq!(run_with(starts(missing), false), Err(vec![obstacle; 3]), "{missing:?}");
         assert_eq!(run_with(starts(missing), true), Ok(3), "{missing:?}");
     }
 }

@@ -346,9 +346,26 @@ pub static SCENARIOS: &[Scenario] = &[
             (1, Timer, None),
             (1, Timer, None),
         ],
-        events: &[(1, Timer), (1, Timer), (2, Restart)],
+        events: &[(1, Timer), (1, Timer)],
         last_leader: 1,
         finds: &[ElectionEndsAmnesia],
+        ..LED
+    },
+    // Server 3 has missed the election that followed the roll call.
+    Scenario {
+        name: "moved-and-restarted",
+        prologue: &[
+            ELECTED,
+            WRITTEN,
+            (1, Move, None),
+            (2, Move, None),
+            (3, Move, None),
+            (1, Timer, None),
+            (1, Timer, None),
+            (1, Timer, Some(3)),
+        ],
+        events: &[(1, Timer), (3, Timer), (2, Restart)],
+        last_leader: 1,
         ..LED
     },
     Scenario {
