@@ -229,7 +229,9 @@ impl CSession {
                     "a transaction is open already: COMMIT or ROLLBACK ends it".into(),
                 ));
             }
+            SqlKind::Rollback if self.session.accepts_rollback => {}
             SqlKind::Commit | SqlKind::Rollback if !is_open => {
+                self.session.accepts_rollback = false;
                 return Err(Error::Misuse("no transaction is open: BEGIN begins one".into()));
             }
             SqlKind::Begin if is_plain_begin(statement.sql) => {

@@ -53,7 +53,7 @@ pub(crate) struct SqlSession {
     pub(crate) has_committed: bool,
     /// Whether no statement has run since the client rolled back the transaction of a failed script. The
     /// application may still send its own ROLLBACK, which then succeeds.
-    pub(super) accepts_rollback: bool,
+    pub(crate) accepts_rollback: bool,
 }
 
 impl Drop for SqlSession {
