@@ -12,6 +12,12 @@ pub struct Defaults {
     pub quick_failover: bool,
     /// Whether large transactions are staged even without a memory budget. C dqlite cannot read them then.
     pub staging: bool,
+    /// Whether commits that make a database grow, and clients' requests and results, are refused when they
+    /// would exhaust the memory. Otherwise the node only reports that its databases are near the limit.
+    pub limits_growth: bool,
+    /// The advice to turn on disk mode, in the terms of the program that the user runs. `None` if that
+    /// program has no disk mode.
+    pub disk_mode_advice: Option<&'static str>,
     /// Whether the leader promotes and demotes servers.
     pub manages_roles: bool,
     /// Number of stand-bys that role management maintains.
@@ -42,6 +48,8 @@ impl Defaults {
     pub const OWN: Defaults = Defaults {
         quick_failover: true,
         staging: true,
+        limits_growth: true,
+        disk_mode_advice: Some("start the node with NodeBuilder::disk_mode"),
         manages_roles: true,
         // As in go-dqlite, so that Rust and Go programs in one cluster aim for the same roles.
         standbys: 3,
@@ -60,6 +68,8 @@ impl Defaults {
     pub const C_DQLITE: Defaults = Defaults {
         quick_failover: false,
         staging: false,
+        limits_growth: false,
+        disk_mode_advice: Some("call dqlite_node_enable_disk_mode before the start"),
         manages_roles: false,
         standbys: 0,
         gives_up_commits: true,

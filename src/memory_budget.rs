@@ -33,7 +33,7 @@ pub use account::{Account, MemoryCommand, count_allocation, count_regardless};
 use std::collections::HashMap;
 use std::hash::RandomState;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -84,6 +84,8 @@ pub struct MemoryBudget {
     /// Hashes the name of a tenant to the number by which accounts are grouped.
     tenant_hasher: RandomState,
     pressure: Notify,
+    /// Whether the limit of the buffers follows the free memory, because the node has no fixed budget.
+    is_measured: AtomicBool,
     /// Number of allocations that have been refused, for metrics.
     pub refusals: AtomicU64,
     /// Number of sessions that have been evicted because of their memory use, for metrics.
@@ -130,6 +132,13 @@ impl MemoryBudget {
         self.level(MemoryPool::Buffers).limit.store(limit, Relaxed);
     }
 
+    /// Like [`MemoryBudget::set_limit`], for a limit that follows the free memory. Such a limit does not
+    /// apply to transactions, which check the free memory themselves, and may take more of it.
+    pub fn set_measured_limit(&self, limit: u64) {
+        self.is_measured.store(true, Relaxed);
+        self.set_limit(limit);
+    }
+
     /// Returns the limit of [`MemoryPool::Buffers`] in bytes.
     pub fn limit(&self) -> u64 {
         self.limit_of(MemoryPool::Buffers)
@@ -160,6 +169,11 @@ impl MemoryBudget {
             charge.get_or_insert_with(|| Charge { budget: self.clone(), account, size: 0 }).size += more;
         }
         fits
+    }
+
+    /// Like [`MemoryBudget::charge`], for the pages of a transaction.
+    pub fn charge_transaction(self: &Arc<MemoryBudget>, charge: &mut Option<Charge>, size: usize) -> bool {
+        self.is_measured.load(Relaxed) || self.charge(charge, size)
     }
 
     /// Waits until a pool that is under pressure grows, or until an allocation is refused.

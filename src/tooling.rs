@@ -206,6 +206,7 @@ pub mod starting {
         progress: tokio::sync::mpsc::Sender<String>,
         wait: tokio::sync::watch::Sender<ClusterWait>,
     ) -> Result<Node, (NodeError, Option<StartObstacle>)> {
+        let builder = builder.disk_mode_advice("restart the node with --disk-mode");
         builder.report_progress(progress).report_wait(wait).start_explained().await
     }
 }

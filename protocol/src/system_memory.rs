@@ -127,7 +127,8 @@ pub fn usable_bytes() -> u64 {
     free_bytes(false).filter(|_| usize::BITS > 32).unwrap_or(FALLBACK_BYTES_MAX)
 }
 
-fn free_bytes(counts_swap: bool) -> Option<u64> {
+/// Returns the free memory in bytes, if the kernel tells it. `counts_swap` adds the free swap space.
+pub fn free_bytes(counts_swap: bool) -> Option<u64> {
     let own_bytes = read_bytes("/proc/self/status", "VmRSS:")?;
     let swap_bytes = read_bytes("/proc/meminfo", "SwapFree:").filter(|_| counts_swap).unwrap_or(0);
     let left = |group: MemoryCgroup| {

@@ -289,6 +289,7 @@ impl From<Limit> for RequestFailure {
             Limit::OldServer => failure::TOO_LARGE_FOR_OLD_SERVER.into(),
             Limit::Budget => failure::TOO_LARGE_FOR_BUDGET.into(),
             Limit::Memory => failure::TOO_LARGE_FOR_MEMORY.into(),
+            Limit::Growth => failure::MEMORY_FULL.into(),
             Limit::Size => failure::OVER_SIZE_LIMIT.into(),
             Limit::SnapshotSpace => failure::TOO_LARGE_FOR_DISK.into(),
             Limit::Disk => failure::DISK_FULL.into(),

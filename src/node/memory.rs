@@ -1,4 +1,4 @@
-//! Keeps the memory use of a node's process low, with three background tasks.
+//! Keeps the memory use of a node's process low, with two background tasks.
 //!
 //! * [`return_freed_memory`] returns freed memory to the operating system. The allocator keeps freed memory
 //!   for reuse, so without this task the process would stay at its peak size after a large transaction or a
@@ -6,8 +6,6 @@
 //!   grown, and about every 30 s under constant writes.
 //! * [`move_pages`] runs only in [disk mode], the setting for databases that are larger than memory. It moves
 //!   database pages from memory to a file.
-//! * [`watch_databases`] runs only without disk mode. It warns when the databases take more than half of the
-//!   available memory.
 //!
 //! Returning memory and moving pages take milliseconds or more, which would delay heartbeats and commits on
 //! the Raft thread. So the tasks run on the tokio runtime that serves clients.
@@ -39,8 +37,6 @@ const LAST_RETURN_PERIODS: u32 = 15;
 /// freed. Otherwise short-lived buffers would touch one free range after another, and the process would grow
 /// back to its old peak.
 const BUSY_RETURN_PERIODS: u32 = 30;
-/// Interval at which the total size of the databases is compared with the available memory, in milliseconds.
-const DATABASES_CHECK_MS: u64 = 10_000;
 /// Lower bound of [`old_pages_limit`], in bytes.
 const OLD_PAGES_SIZE_MIN: u64 = 128 << 20;
 /// Above the lower bound, [`old_pages_limit`] is at most the available memory divided by this number.
@@ -81,7 +77,7 @@ pub async fn return_freed_memory(
         }
         let for_readers = vfs.histories().memory() as u64 + vfs.histories().old_pages().size();
         let for_clients = sqlite::memory_used() + vfs.memory_budget().used(MemoryPool::Buffers);
-        let used = sweep.size + for_readers + for_clients;
+        let used = vfs.growth_limit().pages() * PAGE_SIZE as u64 + for_readers + for_clients;
         peak_used = peak_used.max(used);
         let is_much_freed = vfs::take_many_freed() || peak_used - used >= RETURNED_BYTES_MIN as u64;
         if is_much_freed || sweep.busy_runs >= BUSY_RETURN_PERIODS {
@@ -104,8 +100,6 @@ struct Sweep {
     /// Applied log index at the last pass, if that pass left no WAL frames. A pass at the same index is
     /// skipped.
     clean_at: Option<u64>,
-    /// Total size of the databases at the last pass, in bytes.
-    size: u64,
     /// Number of passes that were not skipped since [`return_freed_memory`] last reset this counter.
     busy_runs: u32,
 }
@@ -117,13 +111,11 @@ impl Sweep {
         if self.clean_at.replace(index) == Some(index) {
             return;
         }
-        self.size = 0;
         self.busy_runs += 1;
         for database in vfs.databases() {
             if !database.exists() {
                 registry.remove_if_unused(database.name());
             }
-            self.size += u64::from(database.committed_pages().0) * PAGE_SIZE as u64;
             if !database.checkpoint() {
                 self.clean_at = None;
             }
@@ -160,34 +152,6 @@ pub async fn move_pages(vfs: Arc<Vfs>, fence: Arc<FailStop>) {
             tokio::time::sleep(Duration::from_millis(DISK_FULL_RETRY_MS)).await;
         }
     }
-}
-
-/// Logs one warning when the databases take more than half of the available memory, and then returns.
-/// Otherwise runs until the node stops.
-pub async fn watch_databases(vfs: Arc<Vfs>) {
-    let Some(memory) = sqlite::available_memory() else { return };
-    loop {
-        let databases = vfs.databases();
-        let pages: u64 = databases.iter().map(|database| u64::from(database.committed_pages().0)).sum();
-        if let Some(warning) = warning_of_size(pages * PAGE_SIZE as u64, memory) {
-            tracing::warn!("{warning}");
-            return;
-        }
-        drop(databases);
-        tokio::time::sleep(Duration::from_millis(DATABASES_CHECK_MS)).await;
-    }
-}
-
-/// Returns the text of the warning if the size `databases` exceeds half of `memory`. Both are in bytes.
-fn warning_of_size(databases: u64, memory: u64) -> Option<String> {
-    (databases > memory / 2).then(|| {
-        format!(
-            "the databases take {} MB, more than half of the {} MB of memory: provide more memory, or call \
-             dqlite_node_enable_disk_mode before the start",
-            databases >> 20,
-            memory >> 20
-        )
-    })
 }
 
 /// Tracks the peak number of open sessions, to notice when so many have closed that their memory is worth
@@ -311,13 +275,6 @@ mod tests {
         let names: Vec<_> = registry.vfs().databases().iter().map(|left| left.name().to_vec()).collect();
         assert_eq!(names, [&b"kept"[..], b"open"]);
         assert!(registry.get(b"deleted").is_none());
-    }
-
-    #[test]
-    fn databases_that_take_more_than_half_of_the_memory_are_reported() {
-        assert_eq!(warning_of_size(512 << 20, 1 << 30), None);
-        let warning = warning_of_size(513 << 20, 1 << 30).unwrap();
-        assert!(warning.starts_with("the databases take 513 MB, more than half of the 1024 MB"), "{warning}");
     }
 
     #[test]

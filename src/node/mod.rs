@@ -32,6 +32,7 @@
 //! | `report`, `status` | describe the node to operators, and to the program that embeds it |
 //! | `network_warnings` | warns of problems with the node's address and TLS setup |
 //! | `plain_text` | refuses a start without TLS where nobody has asked for that |
+//! | `memory_limits` | derives limits from the memory of this node and of the other servers |
 //! | `memory`, `memory_pressure` | return freed memory to the system; limit the memory used for clients |
 //! | `fault` | halts the node, but not the process, after a panic or a disk failure |
 //!
@@ -88,6 +89,7 @@ mod joint_stop;
 mod loading;
 pub mod membership;
 mod memory;
+mod memory_limits;
 mod memory_pressure;
 mod network_warnings;
 mod page_cache;

@@ -26,6 +26,7 @@ use super::membership::left_out::{self, LeftOutTask};
 use super::membership::space::quorum_has_room;
 use super::membership::split_brain::SplitBrainCheck;
 use super::memory;
+use super::memory_limits;
 use super::network_warnings;
 use super::page_cache::{self, PageCacheSaver};
 use super::plain_text;
@@ -155,7 +156,7 @@ impl NodeThreads {
         let (inbound, incoming) = mpsc::channel(config::INBOUND_MESSAGES_MAX);
         let (stop_raft, stop) = oneshot::channel();
         let shared = NodeHandles { resources, membership, records, fence, orders, log, connect };
-        endpoint.set_monitor(add_tables(node, &shared));
+        endpoint.set_monitor(add_tables(node, settings, &shared));
         let lease_permit = settings.read_leases.then(|| gateway::LeasePermit::new(directory.lease_mark()));
         let stored = foreign.as_ref().map(|log| log.configuration.clone());
         let queues =
@@ -369,7 +370,7 @@ fn begin_reports(
 
 /// Makes the status tables of the node available to client connections. Returns the monitor, which answers
 /// HTTP requests from the same tables.
-fn add_tables(node: &RawNode, shared: &NodeHandles) -> Monitor {
+fn add_tables(node: &RawNode, settings: &NodeSettings, shared: &NodeHandles) -> Monitor {
     let NodeHandles { resources, membership, records, fence, .. } = shared;
     let slow = report::SlowRequests::new(records.clone());
     let report_slow: db::ReportSlow = Box::new(move |request| slow.report(request));
@@ -377,6 +378,7 @@ fn add_tables(node: &RawNode, shared: &NodeHandles) -> Monitor {
     records.loss_alarm.begin(node.directory.path(), &records.journal);
     let sources = report::ReportSources {
         started: Instant::now(),
+        defaults: settings.defaults,
         records: records.clone(),
         membership: membership.clone(),
         registry: resources.registry.clone(),
@@ -391,7 +393,7 @@ fn add_tables(node: &RawNode, shared: &NodeHandles) -> Monitor {
 }
 
 /// Divides the memory budget equally between buffers and SQLite's heap, and starts the tasks that keep the
-/// memory use of the process low.
+/// memory use of the process low and within its limits.
 fn manage_memory(node: &RawNode, settings: &NodeSettings, clients: &Runtime, shared: &NodeHandles) {
     let NodeHandles { resources, fence, .. } = shared;
     let half = settings.memory_budget.map(|budget| budget / 2);
@@ -410,8 +412,15 @@ fn manage_memory(node: &RawNode, settings: &NodeSettings, clients: &Runtime, sha
     clients.spawn(memory::return_freed_memory(reserve, resources.registry.clone(), fence.clone()));
     if settings.disk_mode {
         clients.spawn(memory::move_pages(node.vfs.clone(), fence.clone()));
-    } else {
-        clients.spawn(memory::watch_databases(node.vfs.clone()));
+    }
+    let defaults = settings.defaults;
+    let limits_buffers = defaults.limits_growth && half.is_none();
+    memory_limits::measure(&node.vfs, limits_buffers);
+    let records = shared.records.clone();
+    clients.spawn(memory_limits::watch_memory(node.vfs.clone(), records, defaults, limits_buffers));
+    if defaults.limits_growth {
+        node.vfs.growth_limit().enforce();
+        clients.spawn(memory_limits::ask_servers(shared.for_task()));
     }
 }
 

@@ -27,6 +27,7 @@ use crate::sqlite;
 
 use super::capture::DamagedPageRecord;
 use super::digest::DigestTracker;
+use super::growth_limit::CountedPages;
 use super::history::Histories;
 use super::locks::Locks;
 use super::page_table::PageTable;
@@ -94,6 +95,8 @@ pub(super) struct DatabaseState {
     pub(super) committed: u32,
     /// The size of the database in the committed view, in pages.
     pub(super) size: u32,
+    /// The share of `size` in the total size of all databases.
+    counted: CountedPages,
     /// The id of the revision that the committed view shows.
     pub(super) revision: RevisionId,
     /// The number of pages that committed transactions and restores have replaced or added since the database
@@ -112,6 +115,8 @@ pub(super) struct DatabaseState {
     pub(super) charge: Option<Charge>,
     /// The frames that a large open transaction has written since its limits were last checked.
     pub(super) fresh_frames: Vec<u32>,
+    /// The number of pages with other content than zeros that the open transaction has written.
+    pub(super) filled_pages: u32,
     pub(super) next_transaction: u64,
     /// The highest revision id that has been assigned.
     last_revision: RevisionId,
@@ -165,6 +170,7 @@ impl VfsDatabase {
             wal: MemoryWal::default(),
             committed: 0,
             size: 1,
+            counted: CountedPages::new(Arc::clone(&registration.transaction_limits.growth)),
             revision: 0,
             written: 0,
             pipeline: VecDeque::new(),
@@ -173,6 +179,7 @@ impl VfsDatabase {
             room: Vec::new(),
             charge: None,
             fresh_frames: Vec::new(),
+            filled_pages: 0,
             next_transaction: 1,
             last_revision: 0,
             checkpoints: 0,
@@ -319,6 +326,7 @@ impl DatabaseState {
         self.revision = revision.id;
         self.committed = revision.last_frame;
         self.size = revision.size;
+        self.counted.set(revision.size);
         self.is_new = false;
     }
 

@@ -377,6 +377,12 @@ unsafe extern "C" fn wal_write(
     // SAFETY: SQLite passes a buffer of `amount` bytes.
     let bytes = unsafe { slice::from_raw_parts(buffer.cast::<u8>(), amount) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_WRITE, || {
+        if let size @ 1.. = implied_size(bytes) {
+            if let Err(limit) = handle.database.admit_size(size) {
+                *handle.exceeded.lock() = Some(limit);
+                return ffi::SQLITE_FULL;
+            }
+        }
         let write =
             |state: &mut DatabaseState, at| (write_frame(handle, state, bytes, at), state.fresh_frames.len());
         let Ok((code, fresh_frames)) = handle.access_wal(offset, write) else {
@@ -429,7 +435,11 @@ fn write_frame(handle: &MainHandle, state: &mut DatabaseState, bytes: &[u8], off
         database.fault.record(&access.to_string());
         return ffi::SQLITE_IOERR_WRITE;
     }
-    match frame_of_page(offset) {
+    let frame = frame_of_page(offset);
+    if frame.is_some_and(|frame| !state.wal.frame(frame).1.is_shared_zeros()) {
+        state.filled_pages = state.filled_pages.saturating_add(1);
+    }
+    match frame {
         Some(last) if state.wal.has_undeclared_growth(writer.base, last, size_before) => ffi::SQLITE_CORRUPT,
         _ => ffi::SQLITE_OK,
     }

@@ -52,6 +52,7 @@
 //! | `digest` | checksums for comparing a database between servers |
 //! | `staged` | large transactions that are replicated as several log entries |
 //! | `transaction_limits`, `file_size` | limits for the size of a transaction |
+//! | `growth_limit` | the limit for the total size of the databases, which follows from the memory |
 //! | `scratch` | a temporary file for databases that are larger than memory |
 //! | `planted` | deliberate bugs that tests switch on, to prove that the tests can detect them |
 //!
@@ -65,6 +66,7 @@ mod database;
 mod digest;
 mod file;
 mod file_size;
+mod growth_limit;
 mod handle;
 mod history;
 mod kept_versions;
@@ -88,6 +90,7 @@ mod wal;
 pub use capture::{DamagedPage, DatabaseImage, ReplacementContent, replace_all};
 pub use database::VfsDatabase;
 pub use file_size::{FileSizeSignalBlock, fits_in_file};
+pub use growth_limit::GrowthLimit;
 pub use history::{HistoryClient, VersionClaim};
 pub use pages::{
     PageRef, declared_size, free_in_background, is_wal_page1, limit_free_memory, note_much_freed, page_from,
@@ -269,6 +272,11 @@ impl Vfs {
     /// Returns the limits for the size of a transaction, which apply to all databases of this VFS.
     pub fn transaction_limits(&self) -> &TransactionLimits {
         &self.registration.transaction_limits
+    }
+
+    /// Returns the total size of the databases, and the limit for it.
+    pub fn growth_limit(&self) -> &GrowthLimit {
+        &self.registration.transaction_limits.growth
     }
 
     /// Returns the pages of the staged transactions: large transactions that are replicated as several log

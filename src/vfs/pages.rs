@@ -70,7 +70,7 @@ const SIZE_OFFSET: usize = 28;
 const SCHEMA_COOKIE_OFFSET: usize = 40;
 const VALID_FOR_OFFSET: usize = 92;
 
-static ZEROS: LazyLock<VfsPage> = LazyLock::new(|| VfsPage::new(Arc::new([0; PAGE_SIZE])));
+pub(super) static ZEROS: LazyLock<VfsPage> = LazyLock::new(|| VfsPage::new(Arc::new([0; PAGE_SIZE])));
 
 /// Returns the shared page of zeros. It stands for pages that no transaction has written, such as SQLite's
 /// lock-byte page.

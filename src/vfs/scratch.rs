@@ -50,7 +50,7 @@ use crate::config::{
 
 use super::database::{DatabaseState, VfsDatabase};
 use super::digest::hash;
-use super::pages::{PageNumber, PageRef, page_from, zeros};
+use super::pages::{PageNumber, PageRef, ZEROS, page_from, zeros};
 use super::scratch_overflow::StartOverflow;
 use super::scratch_repair::ScratchRepairs;
 use super::{Vfs, VfsFault};
@@ -129,6 +129,11 @@ impl VfsPage {
     #[cfg(feature = "internals")]
     pub fn load(&self) -> PageRef {
         Arc::new(*self.read(&mut [0; PAGE_SIZE]).expect("the disk of a test works"))
+    }
+
+    /// Returns whether this is the shared page of zeros, which takes no memory of its own.
+    pub fn is_shared_zeros(&self) -> bool {
+        self.is(&ZEROS)
     }
 
     /// Returns whether `self` and `other` refer to the same allocation in memory.

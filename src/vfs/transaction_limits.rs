@@ -16,15 +16,17 @@
 //! threshold that the node sets.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed};
 
 use dqlite_protocol::system_memory;
 use parking_lot::Mutex;
 
+use super::GrowthLimit;
 use crate::config::{PAGE_SIZE, SEGMENT_SIZE, SNAPSHOT_SPACE_LEFT, TRANSACTION_PAGES_MAX};
 
 /// The memory, in bytes, that a page still takes until its transaction is committed, after the page has been
-/// moved to the scratch file.
+/// moved to the scratch file, or if the page has only zeros.
 const MOVED_PAGE_BYTES: usize = 256;
 /// The size in bytes of a page and its number in a log entry.
 const PAGE_LOG_BYTES: u64 = PAGE_SIZE as u64 + 8;
@@ -39,6 +41,8 @@ pub enum Limit {
     Budget,
     /// The free memory of the machine.
     Memory,
+    /// The total size of the databases that fits into the memory of each node.
+    Growth,
     /// The free disk space in the data directory.
     Disk,
     /// The disk space that the next snapshot needs. Without a snapshot the log cannot be removed, so the disk
@@ -69,6 +73,7 @@ pub struct TransactionLimits {
     followers: AtomicU8,
     directory: Mutex<Option<PathBuf>>,
     snapshot_bytes: AtomicU64,
+    pub(super) growth: Arc<GrowthLimit>,
 }
 
 impl Default for TransactionLimits {
@@ -78,6 +83,7 @@ impl Default for TransactionLimits {
             followers: AtomicU8::new(FollowerSupport::Old as u8),
             directory: Mutex::default(),
             snapshot_bytes: AtomicU64::new(0),
+            growth: Arc::default(),
         }
     }
 }
@@ -135,11 +141,21 @@ impl TransactionLimits {
 
     /// Checks whether a large transaction may have this number of `pages`, and otherwise returns the exceeded
     /// limit. Makes system calls, so it should not be called for every page.
-    pub fn check(&self, pages: u32, is_on_disk: bool) -> Result<(), Limit> {
+    ///
+    /// At most `filled_pages` of the pages have other content than zeros. With `secure_delete`, dropping a
+    /// table turns all its pages into zeros. That must be possible when memory is short, and it is, because
+    /// such pages share one allocation and are replicated in pieces.
+    pub fn check(&self, pages: u32, filled_pages: u32, is_on_disk: bool) -> Result<(), Limit> {
         if pages > TRANSACTION_PAGES_MAX && self.followers() == FollowerSupport::Old {
             return Err(Limit::OldServer);
         }
-        let taken_bytes = u64::from(pages) * if is_on_disk { MOVED_PAGE_BYTES } else { PAGE_SIZE } as u64;
+        let whole_pages = match self.followers() {
+            _ if is_on_disk => 0,
+            FollowerSupport::Old => pages,
+            FollowerSupport::Current | FollowerSupport::Unknown => filled_pages.min(pages),
+        };
+        let taken_bytes = u64::from(whole_pages) * PAGE_SIZE as u64
+            + u64::from(pages - whole_pages) * MOVED_PAGE_BYTES as u64;
         // C dqlite can commit a transaction that fits in one entry with the help of swap space, so count the
         // swap space for such a transaction too.
         let counts_swap = pages <= TRANSACTION_PAGES_MAX;
@@ -191,19 +207,19 @@ mod tests {
         limits.set_followers(FollowerSupport::Current);
         limits.set_directory(std::env::temp_dir());
         limits.set_snapshot_bytes(1 << 60);
-        assert_eq!(limits.check(1, true), Ok(()));
-        assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, true), Err(Limit::SnapshotSpace));
+        assert_eq!(limits.check(1, 0, true), Ok(()));
+        assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, 0, true), Err(Limit::SnapshotSpace));
     }
 
     #[test]
     fn only_an_old_follower_limits_a_transaction_to_one_entry() {
         let limits = TransactionLimits::default();
-        assert_eq!(limits.check(TRANSACTION_PAGES_MAX, true), Ok(()));
-        assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, true), Err(Limit::OldServer));
+        assert_eq!(limits.check(TRANSACTION_PAGES_MAX, 0, true), Ok(()));
+        assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, 0, true), Err(Limit::OldServer));
         for followers in [FollowerSupport::Unknown, FollowerSupport::Current] {
             limits.set_followers(followers);
-            assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, true), Ok(()));
+            assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, 0, true), Ok(()));
         }
-        assert_eq!(limits.check(u32::MAX, false), Err(Limit::Memory));
+        assert_eq!(limits.check(u32::MAX, u32::MAX, false), Err(Limit::Memory));
     }
 }

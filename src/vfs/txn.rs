@@ -175,6 +175,7 @@ impl VfsDatabase {
     pub(super) fn admit_fresh_frames(&self) -> Result<(), Limit> {
         let mut state = self.state.write();
         let written = state.open_frames();
+        let filled_pages = state.filled_pages;
         let frames = std::mem::take(&mut state.fresh_frames);
         let pages = frames.iter().map(|frame| state.wal.frame(*frame));
         let mut pages: Vec<_> = pages.map(|(number, page)| (number, page.clone())).collect();
@@ -185,7 +186,19 @@ impl VfsDatabase {
             std::mem::swap(state.wal.page_mut(frame).expect("the transaction is still open"), moved);
         }
         drop(state);
-        self.transaction_limits.check(written, self.file.is_some())
+        self.transaction_limits.check(written, filled_pages, self.file.is_some())
+    }
+
+    /// Checks whether the open transaction may give the database a size of `size` pages.
+    pub(super) fn admit_size(&self, size: u32) -> Result<(), Limit> {
+        let state = self.state.read();
+        if size <= state.revision_of(View::Speculative).size {
+            return Ok(());
+        }
+        let growth = size.saturating_sub(state.size);
+        let written = state.open_frames();
+        drop(state);
+        self.transaction_limits.growth.admit(self.name(), growth, written, self.file.is_some())
     }
 
     /// Adds a transaction that was executed by a page client's own SQLite to the pipeline, and returns it as
@@ -360,7 +373,7 @@ impl DatabaseState {
         let pages = written.saturating_add(MEMORY_CHECK_PAGES);
         let charged = limits.charged_bytes(pages, database.file.is_some());
         // Small transactions are not charged to the budget, so that they succeed whatever other clients do.
-        if written >= MEMORY_CHECK_PAGES && !database.budget.charge(&mut self.charge, charged) {
+        if written >= MEMORY_CHECK_PAGES && !database.budget.charge_transaction(&mut self.charge, charged) {
             return Err(Limit::Budget);
         }
         if written > 0 && !limits.is_large(written) {
@@ -384,6 +397,7 @@ impl DatabaseState {
         let room = std::mem::take(&mut self.room);
         let charge = self.charge.take();
         self.fresh_frames = Vec::new();
+        self.filled_pages = 0;
         note_freed_pages(unused.len());
         if writer.result.last_frame > writer.base {
             let closed = self.add_speculative(writer.result);

@@ -56,6 +56,7 @@ pub struct StatusRow {
     pub buffers_size: Option<u64>,
     pub buffers_limit: Option<u64>,
     pub memory_evictions: Option<u64>,
+    pub memory_shortage: Option<String>,
     pub last_damage: Option<String>,
     pub unreplaced_files: Option<u64>,
     pub amnesia: Option<bool>,

@@ -60,6 +60,15 @@ groups:
           summary: "The disk of {{ $labels.instance }} is full."
           description: "Free some space. The node then continues by itself."
 
+      # A large transaction can take the free memory for a moment.
+      - alert: DqliteMemoryShort
+        expr: dqlite_memory_short == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The databases have nearly outgrown the memory of {{ $labels.instance }}."
+          description: "Provide more memory, turn on disk mode, or delete data. dqlite status shows the limit."
+
       - alert: DqliteLostCommits
         expr: dqlite_lost_commits == 1
         labels: {severity: critical}

@@ -146,8 +146,7 @@ impl ReadBuffer {
         }
     }
 
-    /// Makes the buffer read and drop the body of the next frame. The body must be larger than
-    /// [`LARGE_ALLOCATION`].
+    /// Makes the buffer read and drop the body of the next frame. The body must be incomplete.
     pub fn discard_body(&mut self) {
         let Some(header) = self.peek_header() else { return };
         let received = self.size() - HEADER_SIZE;

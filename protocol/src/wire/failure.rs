@@ -172,6 +172,9 @@ failures! {
     /// A transaction would leave the machine too little free memory.
     TOO_LARGE_FOR_MEMORY = FULL, "database or disk is full: a transaction can take at most four fifths of \
         the free memory of the leader: provide more memory, use disk mode, or divide the transaction";
+    /// A transaction would make the databases larger than the memory of some voter or stand-by allows.
+    MEMORY_FULL = FULL, "database or disk is full: the databases would outgrow the memory of a node: delete \
+        data, provide more memory, or use disk mode";
     /// A transaction would leave no disk space for the snapshot that later replaces its log entries.
     TOO_LARGE_FOR_DISK = FULL, "database or disk is full: a transaction above 520 MB needs free disk space \
         of twice its size and of one snapshot: provide more space, or divide the transaction";

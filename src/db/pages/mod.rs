@@ -554,7 +554,8 @@ impl PageConnection {
         if head.exists && head.last_change > part.commit.base.index {
             return Err(failure::VERSION_OLD.into());
         }
-        self.check_size_limit(part.commit.size, head)?;
+        let held_pages = held.as_ref().map_or(0, |writing| writing.upload.numbers.len());
+        self.check_size_limit(part.commit.size, held_pages, head)?;
         let mut writing = match held {
             Some(writing) => writing,
             None => self.take_lane(None).await?,
@@ -668,7 +669,7 @@ impl PageConnection {
         writing: &PageWriteLock,
     ) -> Result<oneshot::Receiver<Result<(), RequestRefusal>>, RequestFailure> {
         let vfs = &self.database.vfs;
-        self.check_size_limit(last.commit.size, head)?;
+        self.check_size_limit(last.commit.size, commit.numbers.len(), head)?;
         commit.add(last, self.resources.registry.vfs())?;
         let checked = checks::check_growth(&commit, head).and_then(|()| self.schema.check(&commit, vfs));
         checked.inspect_err(|_| self.count(|commits| &commits.malformed))?;
@@ -682,12 +683,28 @@ impl PageConnection {
         Ok(outcome)
     }
 
-    /// Fails if growing the database to `size` pages would exceed its size limit.
-    fn check_size_limit(&self, size: u32, head: CurrentVersion) -> Result<(), RequestFailure> {
-        if size > head.size && size > self.resources.registry.size_limit_pages(&self.database.name)? {
+    /// Fails if growing the database to `size` pages would exceed its size limit, or the memory of a node.
+    /// `held_pages` pages of the commit are in memory already.
+    fn check_size_limit(
+        &self,
+        size: u32,
+        held_pages: usize,
+        head: CurrentVersion,
+    ) -> Result<(), RequestFailure> {
+        if size <= head.size {
+            return Ok(());
+        }
+        let name = &self.database.name;
+        if size > self.resources.registry.size_limit_pages(name)? {
             return Err(failure::OVER_SIZE_LIMIT.into());
         }
-        Ok(())
+        let vfs = self.resources.registry.vfs();
+        Ok(vfs.growth_limit().admit(
+            name,
+            size - head.size,
+            held_pages as u32,
+            vfs.page_store().is_on_disk(),
+        )?)
     }
 
     /// Takes the write lock out of the connection. If the database's speculative transactions were dropped

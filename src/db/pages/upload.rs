@@ -3,8 +3,7 @@
 //!
 //! A *[page client]* runs its own SQLite and commits by sending the changed pages. A large commit arrives in
 //! several requests, called *parts*. [`CommitUpload`] checks that each part continues the previous part. Each
-//! part states the total number of pages, so a commit that exceeds a size or memory limit fails at its first
-//! part.
+//! part states the total number of pages, so most commits that exceed a limit fail at their first part.
 //!
 //! A commit can be very large, so the leader holds at most two copies of each page at any time:
 //!
@@ -39,6 +38,8 @@ pub(super) struct CommitUpload {
     /// The numbers of the pages that have arrived, in ascending order.
     pub numbers: Vec<u32>,
     pages: Vec<(u32, VfsPage)>,
+    /// The number of pages that have other content than zeros.
+    filled_pages: u32,
     charge: Option<Charge>,
 }
 
@@ -62,29 +63,33 @@ impl CommitUpload {
             return Err(malformed("a part does not continue the earlier ones"));
         }
         if total as usize > SMALL_COMMIT_PAGES_MAX {
-            self.check_limits(total, vfs)?;
+            self.check_limits(total, commit.numbers.len() as u32, vfs)?;
         }
         // A failed allocation of a page would abort the process. So first test, with a fallible allocation,
         // that there is memory for all pages.
         drop(std::hint::black_box(allocate(commit.images.len())?));
         self.pages.extend(commit.pages().map(|(number, image)| (number, VfsPage::copy_of(image))));
         self.numbers.extend(commit.numbers);
+        self.filled_pages +=
+            self.pages[start..].iter().filter(|(_, page)| !page.is_shared_zeros()).count() as u32;
         if vfs.transaction_limits().is_large(total) {
             vfs.page_store().take_numbered(&mut self.pages[start..]).map_err(|_| Limit::Disk)?;
         }
         Ok(())
     }
 
-    fn check_limits(&mut self, total: u32, vfs: &Vfs) -> Result<(), RequestFailure> {
+    /// Checks the limits for a commit of `total` pages, of which the next `added` are about to be stored.
+    fn check_limits(&mut self, total: u32, added: u32, vfs: &Vfs) -> Result<(), RequestFailure> {
         let limits = vfs.transaction_limits();
         let is_on_disk = vfs.page_store().is_on_disk();
         if !fits_in_file(total as usize) {
             return Err(failure::FILE_TOO_LARGE.into());
         }
         if limits.is_large(total) {
-            limits.check(total, is_on_disk)?;
+            limits.check(total, self.filled_pages + added, is_on_disk)?;
         }
-        if !vfs.memory_budget().charge(&mut self.charge, limits.charged_bytes(total, is_on_disk)) {
+        if !vfs.memory_budget().charge_transaction(&mut self.charge, limits.charged_bytes(total, is_on_disk))
+        {
             return Err(Limit::Budget.into());
         }
         Ok(())

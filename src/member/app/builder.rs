@@ -373,6 +373,12 @@ impl NodeBuilder {
         self
     }
 
+    /// Sets the words with which the node advises its operator to turn on disk mode.
+    pub(crate) fn disk_mode_advice(mut self, advice: &'static str) -> NodeBuilder {
+        self.member.settings.defaults.disk_mode_advice = Some(advice);
+        self
+    }
+
     /// Sends a copy of each log line about the progress of loading to `lines`.
     pub(crate) fn report_progress(mut self, lines: tokio::sync::mpsc::Sender<String>) -> NodeBuilder {
         self.member.settings.progress_lines = Some(lines);

@@ -137,7 +137,7 @@ impl ManagedServer {
     /// Creates a server that will store its files in the existing directory `path`. Does not access the
     /// directory yet.
     pub fn new(path: &Path) -> ManagedServer {
-        let mut member = Setup::new(Defaults::C_DQLITE);
+        let mut member = Setup::new(Defaults { disk_mode_advice: None, ..Defaults::C_DQLITE });
         // A start must reach a leader within its timeout, which is too short for an election timeout followed
         // by a split vote. So campaign early.
         member.settings.campaigns_at_start = true;

@@ -8,7 +8,7 @@
 //!
 //! # Encoding
 //!
-//! The reply is a FILES response, the client protocol's list of named byte strings, with up to three entries:
+//! The reply is a FILES response, the client protocol's list of named byte strings, with these entries:
 //!
 //! ```text
 //! identity   u64 server id, u64 term, u64 flags, text address,
@@ -17,10 +17,12 @@
 //!            (only if the node has stored an id)
 //! room       u64 size in pages of the largest transaction that fits on the node's disk
 //!            (only if the node knows its free disk space)
+//! memory     u64 total size in pages of the databases that fits into the node's memory
+//!            (only if the node knows it)
 //! ```
 //!
-//! The entry `room` is not part of the identity. It lets the leader check that the voters have enough disk
-//! space for a large transaction.
+//! The entries `room` and `memory` are not part of the identity. They let the leader check that the other
+//! servers have enough disk space and memory for a transaction.
 //!
 //! | flag | meaning |
 //! |---|---|
@@ -51,6 +53,7 @@ use crate::wire::response::{self, FileEntry};
 const IDENTITY_FILE: &[u8] = b"identity";
 const CLUSTER_FILE: &[u8] = b"cluster";
 const ROOM_FILE: &[u8] = b"room";
+const MEMORY_FILE: &[u8] = b"memory";
 
 /// Flags without which a node of release 0.4.0 assumes that the sender knows no cluster ids (8), does not
 /// report amnesia (16) and takes no part in roll calls (64).
@@ -118,8 +121,8 @@ impl NodeIdentity {
     }
 
     /// Appends the response to IDENTIFY to `out`. `room_pages` is the size of the largest transaction that
-    /// fits on the node's disk.
-    pub fn encode(&self, out: &mut BytesMut, room_pages: Option<u64>) {
+    /// fits on the node's disk, and `pages_max` is the total size of the databases that fits into its memory.
+    pub fn encode(&self, out: &mut BytesMut, room_pages: Option<u64>, pages_max: Option<u64>) {
         let mut identity = BytesMut::new();
         identity.put_u64_le(self.own.id.0);
         identity.put_u64_le(self.term.0);
@@ -137,6 +140,7 @@ impl NodeIdentity {
             files.push((CLUSTER_FILE, text));
         }
         files.extend(room_pages.map(|pages| (ROOM_FILE, BytesMut::from(&pages.to_le_bytes()[..]))));
+        files.extend(pages_max.map(|pages| (MEMORY_FILE, BytesMut::from(&pages.to_le_bytes()[..]))));
         let entries: Vec<_> =
             files.iter().map(|(name, content)| FileEntry { name, size: content.len() as u64 }).collect();
         response::files_head(out, &entries).expect("a configuration is smaller than the largest frame");
@@ -217,6 +221,12 @@ pub fn decode_room_pages(files: &[(Bytes, Bytes)]) -> Option<u64> {
     Reader::new(files.iter().find(|file| file.0 == ROOM_FILE)?.1.clone()).u64().ok()
 }
 
+/// Returns the entry `memory` of a response to IDENTIFY: the number of pages that all databases together may
+/// have.
+pub fn decode_pages_max(files: &[(Bytes, Bytes)]) -> Option<u64> {
+    Reader::new(files.iter().find(|file| file.0 == MEMORY_FILE)?.1.clone()).u64().ok()
+}
+
 /// Combines a server and its cluster id record into the form that [`between_servers`] takes.
 pub fn holder<'a>(server: &'a PeerIdentity, record: Option<&'a IdRecord>) -> ServerWithIdRecord<'a> {
     ((server.id.0, &server.address), record)
@@ -235,7 +245,7 @@ mod tests {
             (NodeIdentity { hears_leader: true, has_amnesia: true, ..at_rest }, 0b111_1100),
         ] {
             let mut response = BytesMut::new();
-            node.encode(&mut response, None);
+            node.encode(&mut response, None, None);
             // The server id, the term and the flags.
             let start = [7, 0, flags].map(u64::to_le_bytes).concat();
             let position = response.windows(start.len()).position(|bytes| bytes == start).unwrap();

@@ -21,10 +21,12 @@ use crate::config::PAGE_SIZE;
 use crate::db::{
     DatabaseRegistry, DiskSpace, Latency, LeaseStats, PageCommits, RequestStage, Totals, clock_ms,
 };
+use crate::defaults::Defaults;
 use crate::histogram::Histogram;
 use crate::memory_budget::MemoryPool;
 use crate::node::fault::FailStop;
 use crate::node::membership::Membership;
+use crate::node::memory_limits::shortage;
 use crate::raft::{CatchUp, ConfiguredServer, PeerIdentity, RaftRole, ServerId, ServerState, Time};
 use crate::sqlite::{self, TableCell, TableRows, VirtualTable};
 use crate::wire::failure::{self, Failure};
@@ -43,6 +45,8 @@ use std::time::{Duration, Instant, SystemTime};
 pub struct ReportSources {
     /// Time at which the node started.
     pub started: Instant,
+    /// Defaults of this kind of host application, on which the node's advice depends.
+    pub defaults: Defaults,
     /// Facts that the threads of the node have recorded.
     pub records: Arc<NodeRecords>,
     /// Configuration, leader and id of the cluster.
@@ -118,6 +122,9 @@ const STATUS: &[(&str, &str)] = &[
     ("buffers_limit", "INTEGER"),
     ("memory_refusals", "INTEGER"),
     ("memory_evictions", "INTEGER"),
+    ("databases_size", "INTEGER"),
+    ("databases_limit", "INTEGER"),
+    ("memory_shortage", "TEXT"),
     ("damaged_files", "INTEGER"),
     ("last_damage", "TEXT"),
     ("scrub_age_ms", "INTEGER"),
@@ -357,9 +364,8 @@ fn status(sources: &ReportSources) -> Vec<TableCell> {
     let record = sources.membership.record();
     let tls = sources.records.tls.get();
     let rights = tls.map(|tls| tls.rights_findings()).unwrap_or_default();
-    let budget = sources.registry.vfs().memory_budget();
     let (damaged_files, last_damage) = sources.records.damage.summary();
-    vec![
+    let mut row = vec![
         id_cell(own.id),
         own.address.as_str().into(),
         role.into(),
@@ -408,12 +414,9 @@ fn status(sources: &ReportSources) -> Vec<TableCell> {
         sentences(&rights.problems).into(),
         sentences(&rights.warnings).into(),
         sources.registry.vfs().histories().old_pages().size().into(),
-        budget.used(MemoryPool::Heap).into(),
-        limit_cell(budget.limit_of(MemoryPool::Heap)),
-        budget.used(MemoryPool::Buffers).into(),
-        limit_cell(budget.limit_of(MemoryPool::Buffers)),
-        budget.refusals.load(Relaxed).into(),
-        budget.evictions.load(Relaxed).into(),
+    ];
+    row.extend(memory_cells(sources));
+    row.extend([
         (damaged_files as u64).into(),
         last_damage.into(),
         sources.records.damage.scrub_age().map(milliseconds).into(),
@@ -422,6 +425,24 @@ fn status(sources: &ReportSources) -> Vec<TableCell> {
         sources.records.divergence.lock().clone().into(),
         env!("DQLITE_BUILD_ID").into(),
         quorum_domain(&placement(&sources.records, &servers)).into(),
+    ]);
+    row
+}
+
+/// Returns the columns of `dqlite_status` from `heap_size` to `memory_shortage`.
+fn memory_cells(sources: &ReportSources) -> Vec<TableCell> {
+    let vfs = sources.registry.vfs();
+    let budget = vfs.memory_budget();
+    vec![
+        budget.used(MemoryPool::Heap).into(),
+        limit_cell(budget.limit_of(MemoryPool::Heap)),
+        budget.used(MemoryPool::Buffers).into(),
+        limit_cell(budget.limit_of(MemoryPool::Buffers)),
+        budget.refusals.load(Relaxed).into(),
+        budget.evictions.load(Relaxed).into(),
+        (vfs.growth_limit().pages() * PAGE_SIZE as u64).into(),
+        vfs.growth_limit().own_max().map(|pages| pages * PAGE_SIZE as u64).into(),
+        shortage(vfs, &sources.defaults).into(),
     ]
 }
 

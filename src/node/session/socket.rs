@@ -8,7 +8,8 @@
 //! A client may stay silent between requests for as long as it likes. But a half-sent request or a very large
 //! response occupies memory, so the node closes the connection if either of them stops making progress. Large
 //! requests also share one memory limit for the whole node ([`RequestMemory`]), and are not read until memory
-//! is available.
+//! is available. They count toward the node's memory budget, and so do all but the smallest of the other
+//! requests, because thousands of clients may each have sent a part of one.
 //!
 //! # End of file
 //!
@@ -61,6 +62,10 @@ const UNTIMED_ANSWER_SIZE_MAX: usize = 2 * crate::config::HELD_ROWS_SIZE_MAX;
 /// [`ConnectedClient::send_timeout`].
 const SLOW_PIECE_SIZE: usize = 256 << 10;
 
+/// Size in bytes of the largest request that is not charged to the memory budget. A connection reads ahead
+/// this much in any case.
+const UNCHARGED_REQUEST_SIZE_MAX: usize = 64 << 10;
+
 /// Error which says that the connection is over, because the client has disconnected, the socket has failed,
 /// or the input was malformed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,9 +81,10 @@ pub struct RequestMemory {
     budget: Arc<MemoryBudget>,
 }
 
-/// Memory that is reserved for one large request.
+/// Memory that is reserved for one request.
 struct Reserved {
-    _units: OwnedSemaphorePermit,
+    /// The share of a large request in [`RequestMemory::free`].
+    units: Option<OwnedSemaphorePermit>,
     charge: Option<Charge>,
     waiting: Arc<AtomicUsize>,
     /// Time by which the request must have arrived completely, if other clients are waiting for memory.
@@ -88,7 +94,7 @@ struct Reserved {
 impl Reserved {
     /// Whether the request has missed its deadline while other clients are waiting for memory.
     fn is_overdue(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0 && Instant::now() >= self.due
+        self.units.is_some() && self.waiting.load(Ordering::Relaxed) > 0 && Instant::now() >= self.due
     }
 }
 
@@ -109,7 +115,7 @@ impl Drop for MemoryWaiter<'_> {
 }
 
 impl RequestMemory {
-    /// Creates the limit for one node. Large requests are also charged to `budget`.
+    /// Creates the limit for one node. Requests are also charged to `budget`.
     pub fn new(budget: Arc<MemoryBudget>) -> RequestMemory {
         let free = Semaphore::new(LARGE_REQUESTS_SIZE_MAX as usize / LARGE_ALLOCATION);
         RequestMemory { free: Arc::new(free), waiting: Arc::default(), budget }
@@ -118,6 +124,14 @@ impl RequestMemory {
     /// Reserves memory for a request of `size` bytes. Fails if none becomes available within
     /// [`LARGE_REQUEST_WAIT_MS`].
     async fn reserve(&self, size: usize) -> Result<Reserved, Closed> {
+        if size <= LARGE_ALLOCATION {
+            return Ok(Reserved {
+                units: None,
+                charge: None,
+                waiting: self.waiting.clone(),
+                due: Instant::now(),
+            });
+        }
         let units = size.div_ceil(LARGE_ALLOCATION) as u32;
         let waiting = MemoryWaiter::new(&self.waiting);
         let reserving = self.free.clone().acquire_many_owned(units);
@@ -129,7 +143,7 @@ impl RequestMemory {
         };
         let arrival_ms = LARGE_REQUEST_GRACE_MS + size as u64 * 1000 / LARGE_REQUEST_RATE_MIN;
         let due = Instant::now() + Duration::from_millis(arrival_ms);
-        Ok(Reserved { _units: units, charge: None, waiting: self.waiting.clone(), due })
+        Ok(Reserved { units: Some(units), charge: None, waiting: self.waiting.clone(), due })
     }
 }
 
@@ -165,9 +179,9 @@ struct ClientInput {
     /// Progress of an incomplete request: the time at which the wait for it began, or at which the last
     /// [`SLOW_PIECE_SIZE`] bytes of it were complete, and the size of the buffer at that time.
     last_piece: Option<(Instant, usize)>,
-    /// Memory reserved for the next request, if that request is large.
+    /// Memory reserved for the next request, unless that request is very small.
     reserved: Option<Reserved>,
-    /// Memory reserved for the request that is being served, if that request is large.
+    /// Memory reserved for the request that is being served, unless that request is very small.
     in_use: Option<Reserved>,
     /// Time of the end of file, or of the latest progress after it. `None` while the client can still send.
     ended: Option<Instant>,
@@ -227,8 +241,8 @@ impl ClientInput {
     /// Returns what the incomplete next request is waiting for.
     fn missing(&mut self) -> MissingInput {
         let Some(header) = self.buffer.peek_header() else { return MissingInput::Header };
-        let large = header.request_size().ok().filter(|size| *size > LARGE_ALLOCATION);
-        if let (Some(size), None) = (large, &self.reserved) {
+        let charged = header.request_size().ok().filter(|size| *size > UNCHARGED_REQUEST_SIZE_MAX);
+        if let (Some(size), None) = (charged, &self.reserved) {
             return MissingInput::Memory { size };
         }
         let size = self.buffer.size();
@@ -251,7 +265,7 @@ impl ClientInput {
 enum MissingInput {
     /// The header has not arrived. There is no time limit for that.
     Header,
-    /// The request is large, and is not read further until memory is reserved for it.
+    /// The request is not read further until memory is reserved for it.
     Memory { size: usize },
     /// More bytes of the body must arrive. The next [`SLOW_PIECE_SIZE`] bytes are due by `end`.
     Rest { end: Instant },

@@ -25,6 +25,7 @@ OUTAGES = {
     "DqliteNoLeader": (10, {"dqlite_leader": "_"}),
     "DqliteNodeFault": (10, {"dqlite_fault": "1x10"}),
     "DqliteDiskFull": (10, {"dqlite_disk_full": "1x10"}),
+    "DqliteMemoryShort": (10, {"dqlite_memory_short": "1x10"}),
     "DqliteLostCommits": (10, {"dqlite_lost_commits": "1x10"}),
     "DqliteReplicasDiffer": (10, {"dqlite_replicas_differ": "1x10"}),
     "DqliteFilesDamaged": (10, {"dqlite_damaged_files": "1x10"}),

@@ -68,6 +68,8 @@ finding_codes! {
     DamagedMemory = "damaged_memory", Problem;
     ReplicasDiffer = "replicas_differ", Problem;
     ExtensionsDiffer = "extensions_differ", Warning;
+    MemoryShort = "memory_short", Problem;
+    MemoryShortExcused = "memory_short_excused", Warning;
     MemoryOverLimit = "memory_over_limit", Problem;
     MemoryNearLimit = "memory_near_limit", Warning;
     ClientsEvicted = "clients_evicted", Warning;

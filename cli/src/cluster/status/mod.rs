@@ -178,6 +178,12 @@ async fn diagnose(arguments: &StatusArguments, client: &Client) -> Result<Diagno
         required.fetch_empty_databases(&cluster.with_short_timeout(client), &snapshot).await;
     let mut findings = checks::findings(&snapshot);
     let values = required.check(&snapshot, &mut findings);
+    // Rolling restarts wait for a sound cluster before each node, and they are the remedy for this problem.
+    if arguments.wait.is_some() {
+        for finding in findings.iter_mut().filter(|finding| finding.code == FindingCode::MemoryShort) {
+            finding.code = FindingCode::MemoryShortExcused;
+        }
+    }
     Ok(Diagnosis { snapshot, findings, values })
 }
 

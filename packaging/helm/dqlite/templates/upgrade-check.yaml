@@ -48,6 +48,8 @@ spec:
             - configMapRef: {name: {{ $maps }}2, optional: true}
           {{- else }}
             - --timeout=10s
+            # With this option, short memory does not stop the upgrade that provides more.
+            - --wait=10s
           {{- end }}
           resources: {{- toYaml .Values.upgradeCheck.resources | nindent 12 }}
           env:

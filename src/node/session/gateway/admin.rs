@@ -86,7 +86,10 @@ impl GatewaySession {
                 membership.note_reported_address(server);
                 let vfs = self.gateway.resources.registry.vfs();
                 let room_pages = vfs.transaction_limits().room_pages(vfs.page_store().is_on_disk());
-                NodeIdentity::of(membership, &self.gateway.records).encode(&mut self.out, room_pages);
+                // The pages that a node is loading would seem to be the memory of another program.
+                let records = &self.gateway.records;
+                let pages_max = vfs.growth_limit().own_max().filter(|_| records.loading().is_none());
+                NodeIdentity::of(membership, records).encode(&mut self.out, room_pages, pages_max);
                 return Ok(());
             }
             MoveAction::Move => {

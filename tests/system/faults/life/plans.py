@@ -11,6 +11,7 @@ import damage_steps
 import deployment_steps  # noqa: F401
 import loss_steps  # noqa: F401
 import membership_steps  # noqa: F401
+import memory_steps  # noqa: F401
 import page_cache_steps  # noqa: F401
 import placement_steps
 import room_steps

@@ -239,6 +239,7 @@ fn what_the_tables_report_is_found_with_its_server_and_database() {
         ("", |s| app(s, 1).damaged_page = Some(2), "damaged_memory@s:1/app"),
         ("", |s| s.nodes[1].digests[0].digest = "b".into(), "replicas_differ@s:1/app"),
         ("", |s| s.nodes[1].status.extensions = Some("vec".into()), "extensions_differ"),
+        ("", |s| s.nodes[1].status.memory_shortage = Some("text".into()), "memory_short@s:1"),
         ("", |s| use_heap(s, 799), ""),
         ("", |s| use_heap(s, 800), "memory_near_limit@s:1"),
         ("", |s| use_heap(s, 1001), "memory_over_limit@s:1"),

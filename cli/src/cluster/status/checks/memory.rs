@@ -1,4 +1,4 @@
-//! Checks the memory that clients use on each server, and the size limits of the databases.
+//! Checks the memory that databases and clients use on each server, and the size limits of the databases.
 //!
 //! A server limits the memory that it uses for the requests of its clients. It counts that memory in two
 //! pools, each with its own limit: SQLite's heap, and buffers for large requests and results. When a pool is
@@ -23,6 +23,17 @@ type PoolShare = fn(&ConnectionRow) -> u64;
 
 fn is_nearly_full(size: u64, limit: u64) -> bool {
     size >= limit / 100 * NEARLY_FULL_PERCENT
+}
+
+/// Reports each server whose databases have nearly outgrown its memory. The server words the advice, because
+/// only it knows which program runs it.
+pub fn shortages(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) {
+    for NodeTables { address, status, .. } in &snapshot.nodes {
+        if let Some(shortage) = &status.memory_shortage {
+            let text = format!("{address} is short of memory: {shortage}.");
+            findings.push(Finding::new(FindingCode::MemoryShort, text).at(address));
+        }
+    }
 }
 
 /// Reports each pool that is nearly full, where only the client with the most memory is refused, and each

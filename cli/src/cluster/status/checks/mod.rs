@@ -33,6 +33,7 @@ const CHECKS: &[fn(&ClusterSnapshot, &mut Vec<Finding>)] = &[
     data::damaged_memory,
     data::different_replicas,
     data::different_extensions,
+    memory::shortages,
     memory::full_pools,
     memory::evictions,
     memory::full_databases,
