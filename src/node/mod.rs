@@ -782,7 +782,10 @@ impl RawNode {
         let settings = &lifecycle.settings;
         let connect = lifecycle.connect();
         let metrics = lifecycle.metrics.take();
-        let start = || NodeThreads::start(self, settings, &socket, metrics.as_ref(), connect);
+        let start = || {
+            plain_text::check(settings, &socket, &self.directory)?;
+            NodeThreads::start(self, settings, &socket, metrics.as_ref(), connect)
+        };
         let started = threads::run_outside_runtime("dqlite/start", start)
             .unwrap_or_else(|e| Err(Error::failed(format!("cannot start a thread: {e}"))));
         match started {

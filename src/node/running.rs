@@ -29,7 +29,6 @@ use super::memory;
 use super::memory_limits;
 use super::network_warnings;
 use super::page_cache::{self, PageCacheSaver};
-use super::plain_text;
 use super::preloading::StartingDatabases;
 use super::raft_thread::admin_requests::{AdminRequest, AdminRequests};
 use super::raft_thread::applier::Applier;
@@ -123,7 +122,6 @@ impl NodeThreads {
         metrics: Option<&BoundSocket>,
         connect: Connect,
     ) -> Result<NodeThreads, Error> {
-        plain_text::check(settings, socket, &node.directory)?;
         check_threads(settings)?;
         let group = Arc::new(db::ProposalGroup::with_client_threads());
         let clients = start_clients(settings, &group)?;

@@ -160,8 +160,8 @@ impl MoveIn<'_> {
     }
 
     /// Returns the first unused name among `app.db.before-dqlite.db`, `app.db.before-dqlite-2.db`, and so on.
-    /// The name begins and ends like the original, so that a web server's rule which hides `app.db*` or `*.db`
-    /// hides the copy too.
+    /// The name begins and ends like the original, so that a web server's rule which hides `app.db*` or
+    /// `*.db` hides the copy too.
     fn name_of_copy(&self) -> PathBuf {
         let suffix = self.path.extension().map_or(String::new(), |suffix| format!(".{}", suffix.display()));
         let mut name = beside(self.path, &format!("{KEPT}{suffix}"));

@@ -164,7 +164,7 @@ impl Trust {
         grant.rights.greatest().is_some().then_some(grant)
     }
 
-    /// Returns the rights that a peer would get if it presented `chain` now, or `None` if it would be refused.
+    /// Returns the rights that a peer would now get for `chain`, or `None` if it would be refused.
     pub fn rights_now(&self, chain: &[CertificateDer<'_>]) -> Option<Rights> {
         let (certificate, others) = chain.split_first()?;
         self.check(certificate, others, UnixTime::now(), KeyUsage::client_auth()).ok()?;
