@@ -312,6 +312,12 @@ static void a_server_is_promoted_and_takes_over_from_one_that_stops(void)
     CHECK(dqlite_node_set_bind_address(other, other_address), DQLITE_OK);
     CHECK(dqlite_node_start(other), DQLITE_OK);
     REFUSED(other, dqlite_node_handover(other), DQLITE_ERROR); /* in no cluster yet */
+    /* A server that is about to stop would not become the second voter. */
+    CHECK(dqlite_node_stop(other), DQLITE_OK);
+    dqlite_node_destroy(other);
+    CHECK(dqlite_node_create(2, other_address, directory("stays"), &other), DQLITE_OK);
+    CHECK(dqlite_node_set_bind_address(other, other_address), DQLITE_OK);
+    CHECK(dqlite_node_start(other), DQLITE_OK);
 
     connect_client(&client, address);
     CHECK(wire_add(&client, 2, other_address), WIRE_OK);
@@ -320,8 +326,8 @@ static void a_server_is_promoted_and_takes_over_from_one_that_stops(void)
     CHECK(wire_connect(&client, other_address, 60000), WIRE_OK);
     CHECK(wire_wait_for_leader(&client, 60000), WIRE_OK);
 
-    /* Leadership goes to the other one; this one gives up its vote, so that the other can go on alone. */
-    CHECK(dqlite_node_handover(node), DQLITE_OK);
+    /* Leadership goes to the other one; this one keeps its vote, so that commits stay on two disks. */
+    REFUSED(node, dqlite_node_handover(node), DQLITE_ERROR);
     CHECK(wire_leader(&client, &leader), WIRE_OK);
     CHECK(leader == 2, 1);
     CHECK(wire_open(&client, "test"), WIRE_OK);

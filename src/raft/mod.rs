@@ -446,7 +446,9 @@ impl Raft {
             StateData::Follower(follower) => follower.is_handed_over_to(),
             StateData::Candidate(_) => true,
             StateData::Leader(leader) => {
-                self.transfer.is_some() || leader.leases.has_reads() || self.commits_with_disk()
+                // The amnesia of a leader ends when its first entry is durable.
+                let is_waiting = self.transfer.is_some() || self.amnesia.is_some();
+                is_waiting || leader.leases.has_reads() || self.commits_with_disk()
             }
         }
     }

@@ -70,6 +70,18 @@ pub const NEVER_THE_SAME: &[NotReplayed] = &[
 /// Intended differences, with our answers. The frames are made here by hand, not by the encoders under test.
 pub const DIFFERENCES: &[Difference] = &[
     Difference {
+        case: "exec-sql-error-in-tx",
+        step: 8,
+        instead: Instead::Frame(|_| frame(6, &[&1u64.to_le_bytes(), &[0; 8]])),
+        why: "a text that fails before its COMMIT is rolled back, so the next BEGIN succeeds",
+    },
+    Difference {
+        case: "exec-sql-error-in-tx",
+        step: 12,
+        instead: Instead::Frame(|_| frame(7, &[&1u64.to_le_bytes(), b"a\0\0\0\0\0\0\0", &[0xff; 8]])),
+        why: "a text that fails before its COMMIT is rolled back, so its row is gone",
+    },
+    Difference {
         case: "rows-error-first-step",
         step: 4,
         instead: Instead::Frame(|_| failure(1, "integer overflow")),

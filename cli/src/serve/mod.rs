@@ -288,7 +288,9 @@ async fn watch_membership(node: &Node, arguments: &ServeArguments) -> ! {
 async fn is_removed(node: &Node, arguments: &ServeArguments) -> Option<bool> {
     let found = readiness::ask_others(node, arguments).await?;
     found.leader?;
-    Some(found.members.iter().all(|member| member.server.id != node.id()))
+    // A server that a recovery has left out says so itself, and needs no new directory.
+    let is_recovered = found.clusters.iter().any(|cluster| cluster.is_left_out);
+    Some(!is_recovered && found.members.iter().all(|member| member.server.id != node.id()))
 }
 
 /// Returns the name of this node's role. A node that `servers` does not list is shown as a spare.

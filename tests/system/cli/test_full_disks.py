@@ -221,7 +221,7 @@ def move_to_small_disk(run, work, node):
     disk = work / "disk"
     disk.mkdir()
     run("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", disk)
-    node.directory = Path(shutil.move(node.directory, disk))
+    node.move_to(disk)
 
 
 def test_a_voter_catches_up_on_a_disk_that_holds_the_data_but_not_the_missed_log(serve, run, work):

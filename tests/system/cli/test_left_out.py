@@ -28,37 +28,40 @@ def is_left_out(node):
     return (node.directory / "left-out").exists()
 
 
-def assert_serves_nobody(dqlite, node):
+def assert_serves_nobody(node):
     with Client(node.address) as client:
         assert client.leader()[0] == 0
         with pytest.raises(Refused):
             client.open("app")
-    assert "was left out" in dqlite("status", "-s", node.address, "--table", "status")
+    assert "was removed" not in node.log.read_text()
 
 
 @pytest.mark.takes(20)
 def test_nodes_that_were_left_out_stop_serving_and_stay_out_until_they_are_added(serve, dqlite):
     cluster = serve(3, quick_elections=True)
-    cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS t AS SELECT 'old' AS v", "app")
+    cluster.database = "app"
+    cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS t AS SELECT 'old' AS v")
     cluster.converge()
     await_cluster_id(cluster.members)
     survivor, *others = cluster.members
     survivor.kill()
     # The others have a leader when the recovered node appears.
-    cluster.query("SELECT v FROM t", "app")
+    cluster.query("SELECT v FROM t")
     recover_alone(dqlite, survivor, survivor.id)
     survivor.start()
     wait_for("both nodes to notice", lambda: all(map(is_left_out, others)))
-    cluster.exec_repeatable("UPDATE t SET v = 'new'", "app")
+    cluster.exec_repeatable("UPDATE t SET v = 'new'")
     for node in others:
-        assert_serves_nobody(dqlite, node)
+        assert_serves_nobody(node)
+    assert "rejoin it" in dqlite("status", "-s", cluster.servers, code=1)
 
     survivor.kill()
     for node in others:
         node.restart()
     time.sleep(QUIET_S)
     for node in others:
-        assert_serves_nobody(dqlite, node)
+        assert_serves_nobody(node)
+        assert "was left out" in dqlite("status", "-s", node.address, code=1)
     dqlite("-s", others[0].address, "--timeout", "1s", "--max-age", "any", "app", "SELECT v FROM t", code=1)
 
     survivor.start()
@@ -67,7 +70,7 @@ def test_nodes_that_were_left_out_stop_serving_and_stay_out_until_they_are_added
     wait_for("the marks to go", lambda: not any(map(is_left_out, others)))
     wait_for("the votes", lambda: not any((node.directory / "past-unknown").exists() for node in others))
     survivor.kill()
-    assert cluster.query("SELECT v FROM t", "app") == [("new",)]
+    assert cluster.query("SELECT v FROM t") == [("new",)]
 
 
 def test_a_recovered_copy_at_another_address_does_not_stop_the_original(serve, dqlite, free_address):
@@ -95,7 +98,8 @@ def test_a_former_member_is_added_although_the_survivor_joined_while_it_was_down
     cluster.serve(stage.program, ())
     survivor = cluster.members[-1]
     await_cluster_id([survivor])
-    cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS later AS SELECT 42", "app")
+    cluster.database = "app"
+    cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS later AS SELECT 42")
     cluster.converge()
     for member in [*lost, survivor]:
         member.kill()

@@ -6,7 +6,6 @@ import shutil
 import socket
 import threading
 import time
-from pathlib import Path
 
 import pytest
 
@@ -106,7 +105,7 @@ def test_a_leader_with_a_full_disk_hands_over_while_it_promotes_a_loading_node(
     run("mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", disk)
     full = cluster.members[-1]
     full.kill()
-    full.directory = Path(shutil.move(full.directory, disk))
+    full.move_to(disk)
     full.start()
     cluster.lead(full)
     fill(cluster, 12)

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shutil
 import signal
 import ssl
 import subprocess
@@ -83,6 +84,11 @@ class Server:
         if self.running():
             self.kill()
         self.start()
+
+    def move_to(self, disk: Path) -> None:
+        """Moves the directory of a stopped node to another disk, where it does not count as a copy."""
+        self.directory = Path(shutil.move(self.directory, disk))
+        (self.directory / "file-identity").unlink()
 
     def pause(self) -> None:
         self.was_paused = True
