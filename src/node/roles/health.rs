@@ -171,14 +171,15 @@ async fn describe(
     Ok((RoleMetadata { failure_domain, weight }, report))
 }
 
-/// Sends ROLES. A server whose connection fails now still counts as online, but not as ready.
+/// Sends ROLES. A server whose connection fails now still counts as online, but not as ready. It is probably
+/// stopping, so it must not become the second voter, for example directly after a drain.
 async fn ask_for_report(caller: &mut ServerCaller, exchange: &RoleExchange) -> SelfReport {
     match caller.call(&Request::Roles { history: exchange.encode_request() }).await {
         Ok(Response::Files(files)) => exchange.accept(&files).unwrap_or_default(),
         // ROLES is encoded as a format of the request CLUSTER. C dqlite 1.11 does not refuse an unknown
         // format, but replies as if it were one of its own.
         Ok(_) | Err(ServerCallError::Refused { .. } | ServerCallError::Response(_)) => SelfReport::ASSUMED,
-        Err(_) => SelfReport::default(),
+        Err(_) => SelfReport { is_withdrawn: true, ..SelfReport::default() },
     }
 }
 
