@@ -65,9 +65,10 @@ fn a_service_does_not_run_without_an_option_whose_variable_is_misspelt() {
 
 #[test]
 fn serve_calls_every_setting_of_the_builder() {
-    // `tls` is `tls_files` with fixed names, and `grant` includes `allow`. The others need code in the
-    // process of the node.
-    const WITHOUT_OPTION: [&str; 5] = ["tls", "allow", "connect_with", "setup", "start_blocking"];
+    // `tls` is `tls_files` with fixed names, and `grant` includes `allow`. `dqlite init` takes the place of
+    // `auto_bootstrap`. The others need code in the process of the node.
+    const WITHOUT_OPTION: [&str; 6] =
+        ["tls", "allow", "auto_bootstrap", "connect_with", "setup", "start_blocking"];
     let builder = include_str!("../../../src/member/app/builder.rs");
     let serve = include_str!("../../src/serve/arguments.rs");
     let methods =
