@@ -52,7 +52,7 @@ VARIANTS     := install-strip install-cowsql static-library deps-build
 # ---- Building and installing ----
 
 all: ## Build the shared and the static library, the program and the SQLite extension, optimised (QUICK=1: less so, and sooner; LIBRARIES_ONLY=1)
-	@sh packaging/require-rust.sh $(if $(WITH_PROGRAM),program,libraries) $(CARGO)
+	@sh packaging/require-rust.sh $(CARGO)
 	$(CARGO) build --release $(if $(call is_on,QUICK),--config=packaging/quick.toml) \
 		-p dqlite -p dqlite-vfs -p dqlite-preload --lib $(if $(WITH_PROGRAM),-p dqlite-cli --bin dqlite)
 ifneq ($(WITH_PROGRAM),)
@@ -148,7 +148,7 @@ static-program: ## Build the program as one static file with musl and SQLite; `m
 	@CARGO='$(CARGO)' sh packaging/musl/build.sh program $(STATIC)
 
 portable: ## Build a Python wheel and an archive with the program, the extension and the preloaded library, for machines without a compiler (PORTABLE=)
-	@sh packaging/require-rust.sh program $(CARGO)
+	@sh packaging/require-rust.sh $(CARGO)
 	@CARGO='$(CARGO)' sh packaging/portable/build.sh '$(PORTABLE)'
 
 deb: ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-tools, dqlite-vfs, libcowsql0, libcowsql-dev

@@ -80,7 +80,7 @@ native_libraries() {
         || fail "Libs.private of pkgconfig/dqlite.pc.in (<) is not what rustc needs (>)"
 }
 
-PROGRAM_FLAGS="-std=gnu11 -g -pthread $WARNINGS c-tests/checks.c c-tests/wire_client.c"
+PROGRAM_FLAGS="-std=gnu23 -g -pthread $WARNINGS c-tests/checks.c c-tests/wire_client.c"
 build lifecycle cc c-tests/lifecycle.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build threads cc c-tests/threads.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build server cc c-tests/server.c $PROGRAM_FLAGS $FLAGS -lsqlite3

@@ -26,7 +26,7 @@ mkdir "$DATA"
 # Flags and sources are separate words throughout.
 # shellcheck disable=SC2086
 build_with_library() {
-    cc -std=gnu11 -g -pthread $WARNINGS $SOURCES $(pkg-config --cflags --libs dqlite) -lsqlite3 -o \
+    cc -std=gnu23 -g -pthread $WARNINGS $SOURCES $(pkg-config --cflags --libs dqlite) -lsqlite3 -o \
         "$WORK/torture"
 }
 
@@ -51,7 +51,7 @@ build_for_tsan() {
 link_for_tsan() {
     program=$1
     shift
-    cc -std=gnu11 -g -O1 -pthread -fsanitize=thread $WARNINGS -I"$STAGE/include" \
+    cc -std=gnu23 -g -O1 -pthread -fsanitize=thread $WARNINGS -I"$STAGE/include" \
         -r -nostdlib -o "$WORK/$program.o" "$@"
     cc -pthread -rdynamic -o "$WORK/$program" "$WORK/$program.o" "build/tsan/$triple/debug/libdqlite.a" \
         -Wl,--whole-archive "$(rustc +nightly --print target-libdir)/librustc-nightly_rt.tsan.a" \

@@ -267,7 +267,7 @@ impl MemoryBudget {
     /// were added.
     fn add_within(&self, pool: MemoryPool, more: u64, ceiling: u64) -> bool {
         let add = |used: u64| used.checked_add(more).filter(|sum| *sum <= ceiling);
-        let added = self.level(pool).used.fetch_update(Relaxed, Relaxed, add);
+        let added = self.level(pool).used.try_update(Relaxed, Relaxed, add);
         if added.is_ok_and(|before| before + more > pressure_limit(self.limit_of(pool))) {
             self.pressure.notify_one();
         }

@@ -33,7 +33,7 @@ greenlet==3.5.6 pytest==9.2.0 pytest-asyncio==1.5.0"
 # Packages whose own tests run, too. Only their source packages have them.
 PYTHON_SUITES="dqlite-client==0.8.0 dqlite-dbapi==0.8.0 sqlalchemy-dqlite==0.8.0"
 RUNNER="pytest==9.2.0 pytest-timeout==2.4.0 pytest-xdist==3.9.0"
-LINTERS="ruff==0.17.8 mypy==2.5.0"
+LINTERS="ruff==0.17.9 mypy==2.5.0"
 NEXTEST=cargo-nextest=0.9.132
 DOWNLOADS="python-clients linters minio cargo-deny book-tools go-modules"
 RUST=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
@@ -97,16 +97,6 @@ install_rust() {
     exit 1
 }
 
-# The Python clients need 3.13 or newer, which Debian 12 itself does not have.
-find_python() {
-    for python in python3.14 python3.13 python3 "$HOME"/.pyenv/versions/3.1[3-9]*/bin/python3; do
-        if "$python" -c 'import sys, venv; sys.exit(sys.version_info < (3, 13))' 2> /dev/null; then
-            echo "$python"
-            return
-        fi
-    done
-}
-
 download_python_suites() {
     mkdir build/venv/suites
     # The packages are separate words.
@@ -123,15 +113,10 @@ install_python_clients() {
     if [ "$installed" = "$PYTHON_CLIENTS" ] && build/venv/bin/python -c '' 2> /dev/null; then
         return
     fi
-    python=$(find_python)
-    if [ -z "$python" ]; then
-        echo "deps: no Python 3.13 or newer: the tests with the Python clients will be skipped"
-        return
-    fi
     echo "deps: installing $PYTHON_CLIENTS into build/venv"
     rm -rf build/venv
     mkdir -p build
-    "$python" -m venv build/venv
+    python3 -m venv build/venv
     # The packages are separate words.
     # shellcheck disable=SC2086
     if build/venv/bin/python -m pip --quiet --disable-pip-version-check install $PYTHON_CLIENTS \

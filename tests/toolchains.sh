@@ -1,7 +1,6 @@
 #!/bin/sh
-# toolchains.sh oldest|macos|miri: checks that need another Rust than the one that builds the library.
+# toolchains.sh macos|miri: checks that need another Rust than the one that builds the library.
 #
-#   oldest  compiles the program with the oldest Rust that it allows
 #   macos   compiles the Rust client for macOS, without linking it
 #   miri    runs unit tests in Miri, which finds undefined behaviour. It cannot call SQLite or map files, so
 #           these are the tests of the C API and of the VFS that need neither
@@ -15,12 +14,6 @@ skip() {
 
 command -v rustup > /dev/null || skip "rustup is missing, which installs other toolchains"
 case ${1:-} in
-oldest)
-    version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
-    rustup toolchain install "$version" --profile minimal --no-self-update \
-        || skip "Rust $version cannot be installed"
-    rustup run "$version" cargo check --lib --bin dqlite --features cli
-    ;;
 macos)
     rustup target add aarch64-apple-darwin || skip "Rust's standard library for macOS is missing"
     cargo check -p dqlite --lib --target aarch64-apple-darwin --no-default-features --features client
@@ -36,7 +29,7 @@ miri)
         --skip sqlite:: --skip a_start_with --skip a_new_database --skip in_every_shape
     ;;
 *)
-    echo "usage: toolchains.sh oldest|macos|miri" >&2
+    echo "usage: toolchains.sh macos|miri" >&2
     exit 2
     ;;
 esac

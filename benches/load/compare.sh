@@ -12,7 +12,7 @@ OUR_LIBRARY_PATH=$LIBRARY_PATH
 C_VERSION=$(dpkg-query -W -f '${Version}' libdqlite0)
 ADDRESS=127.0.0.1:$(free_port)
 ROUNDS=${COMPARE_ROUNDS:-3}
-cc -std=gnu99 -O2 -Wall -Wextra -Iinclude -o "$WORK/host" c-tests/host.c c-tests/wire_client.c \
+cc -std=gnu23 -O2 -Wall -Wextra -Iinclude -o "$WORK/host" c-tests/host.c c-tests/wire_client.c \
     "$LIBRARY_PATH/libdqlite.so.0"
 . benches/load/load.sh
 mkfifo "$WORK/input"

@@ -3,7 +3,7 @@
 # with SQLite as $WORK/load-sqlite, and with the C client as $WORK/load-client.
 
 LOAD=$WORK/load
-COMPILE="cc -std=gnu11 -O2 -Wall -Wextra -pthread -Iinclude"
+COMPILE="cc -std=gnu23 -O2 -Wall -Wextra -pthread -Iinclude"
 $COMPILE -r -nostdlib -o "$LOAD.o" benches/load/load.c benches/load/workloads.c
 $COMPILE -o "$LOAD" "$LOAD.o" c-tests/wire_client.c
 $COMPILE -o "$LOAD-sqlite" "$LOAD.o" benches/load/via_sqlite.c -lsqlite3

@@ -31,7 +31,7 @@ NODE_2=127.0.0.1:$(free_port)
 NODE_3=127.0.0.1:$(free_port)
 NEVER=100000000
 MANY=10000000
-cc -std=gnu99 -O2 -Wall -Wextra -Iinclude -o "$WORK/member" c-tests/member.c "$OUR_LIBRARY_PATH/libdqlite.so.0"
+cc -std=gnu23 -O2 -Wall -Wextra -Iinclude -o "$WORK/member" c-tests/member.c "$OUR_LIBRARY_PATH/libdqlite.so.0"
 . benches/load/load.sh
 
 use() {

@@ -17,7 +17,7 @@ flags=$(PKG_CONFIG_PATH=$STAGE/lib/pkgconfig pkg-config --cflags --libs dqlite)
 echo "cc -o host host.c $flags"
 # The flags are separate words.
 # shellcheck disable=SC2086
-cc -std=gnu99 -o "$WORK/host" examples/c/host.c $flags
+cc -std=gnu23 -o "$WORK/host" examples/c/host.c $flags
 
 step "Start a node on $ADDRESS and run some SQL in it"
 cat > "$WORK/first.sql" << 'END'

@@ -603,16 +603,16 @@ impl PeerTask {
         let mut reported = Instant::now();
         self.outbox.take(&mut writing);
         loop {
-            if let Some((difference, answerer)) = writing.take_difference() {
-                if let Err(error) = self.send_difference(stream, difference, answerer).await {
-                    tracing::warn!(to = %self.to, %error, "a difference cannot be sent (the changed pages \
+            if let Some((difference, answerer)) = writing.take_difference()
+                && let Err(error) = self.send_difference(stream, difference, answerer).await
+            {
+                tracing::warn!(to = %self.to, %error, "a difference cannot be sent (the changed pages \
                         that a follower needs to catch up)");
-                    return if error.kind() == io::ErrorKind::UnexpectedEof {
-                        PeerError::Closed
-                    } else {
-                        error.into()
-                    };
-                }
+                return if error.kind() == io::ErrorKind::UnexpectedEof {
+                    PeerError::Closed
+                } else {
+                    error.into()
+                };
             }
             if writing.is_empty() && !stream.has_unsent() {
                 run_bytes = 0;

@@ -49,10 +49,10 @@ pub fn watch(
     let mut told = None;
     let mut look = move || {
         let warning = tls.warning(SystemTime::now());
-        if warning != told {
-            if let Some(text) = &warning {
-                records.journal.alert(text.clone());
-            }
+        if warning != told
+            && let Some(text) = &warning
+        {
+            records.journal.alert(text.clone());
         }
         told = warning;
     };

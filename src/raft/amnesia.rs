@@ -632,10 +632,10 @@ impl Raft {
             }
             *proven = index.max(*proven);
         }
-        if *proven == last_index {
-            if let Some(amnesia) = &mut self.amnesia {
-                amnesia.proven = None;
-            }
+        if *proven == last_index
+            && let Some(amnesia) = &mut self.amnesia
+        {
+            amnesia.proven = None;
         }
         HistoryComparison::Same
     }

@@ -404,25 +404,12 @@ impl InstallSnapshot {
 pub struct SnapshotData(Arc<dyn SnapshotSource>);
 
 /// Storage behind a [`SnapshotData`], such as a file or a buffer in memory.
-pub trait SnapshotSource: IntoAny {
+pub trait SnapshotSource: Any + Send + Sync {
     /// Returns the uncompressed size in bytes.
     fn size(&self) -> u64;
     /// Opens the content for reading from the start. The reader yields exactly [`size`](SnapshotSource::size)
     /// bytes, or fails if the content is damaged.
     fn open(&self) -> io::Result<Box<dyn Read + Send>>;
-}
-
-/// Upcasts a trait object to `Any`. The language supports that only from Rust 1.86 on, and this library must
-/// build with 1.85.
-pub trait IntoAny: Any + Send + Sync {
-    /// Returns `self` as `dyn Any`, so that it can be downcast.
-    fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
-}
-
-impl<T: Any + Send + Sync> IntoAny for T {
-    fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync> {
-        self
-    }
 }
 
 impl SnapshotData {
@@ -443,7 +430,7 @@ impl SnapshotData {
 
     /// Returns the underlying source if its concrete type is `T`.
     pub fn downcast<T: SnapshotSource>(self) -> Option<Arc<T>> {
-        self.0.into_any().downcast().ok()
+        (self.0 as Arc<dyn Any + Send + Sync>).downcast().ok()
     }
 }
 

@@ -606,7 +606,7 @@ proptest! {
     /// It sends 0 as the stamp, never asks for the end of a log, and ignores answers of other terms.
     #[test]
     fn cowsql_never_gets_bits_that_it_reads_as_features_or_free_space(script in any_script()) {
-        let is_of_cowsql = |term: Term| term.0 % 2 == 0;
+        let is_of_cowsql = |term: Term| term.0.is_multiple_of(2);
         let mut raft = Raft::new(options(), 1);
         let mut out = Outputs::new();
         for (now, mut input) in (0..).step_by(400).map(Time).zip(script) {

@@ -238,7 +238,7 @@ impl Raft {
     /// Returns the number of servers by which the quorum is made too small.
     pub(super) fn servers_missing_from_quorum(&self) -> usize {
         let voters = self.configurations.current().voters().count();
-        usize::from(self.has(RaftDefect::HalfIsQuorum) && voters > 0 && voters % 2 == 0)
+        usize::from(self.has(RaftDefect::HalfIsQuorum) && voters > 0 && voters.is_multiple_of(2))
     }
 
     /// Puts configurations into effect only now that they are committed. `before` is the previous commit

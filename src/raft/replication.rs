@@ -438,11 +438,10 @@ impl Sender<'_> {
         let again = progress.last_send.is_none_or(due);
         let mut heartbeat = heartbeat || again;
         let mut reading = self.reading;
-        if self.needs_round_markers {
-            if let Some(index) = progress.round_marker(self.term, leases.round(), self.now, self.heartbeat_ms)
-            {
-                send(ToSend::Append(self.message(index, self.term, Vec::new(), leases)));
-            }
+        if self.needs_round_markers
+            && let Some(index) = progress.round_marker(self.term, leases.round(), self.now, self.heartbeat_ms)
+        {
+            send(ToSend::Append(self.message(index, self.term, Vec::new(), leases)));
         }
         if again && progress.lacks_stamps && progress.needs_marker() {
             let index = progress.marker_sent(self.now);

@@ -54,12 +54,12 @@ impl SnapshotWriter {
         if self.replacement.is_some() {
             return;
         }
-        if let Err(error) = self.try_compact(request) {
-            if !self.cancelled.load(Ordering::Relaxed) {
-                tracing::warn!(%error, "cannot replace the log of a bulk load with a snapshot, so that log \
+        if let Err(error) = self.try_compact(request)
+            && !self.cancelled.load(Ordering::Relaxed)
+        {
+            tracing::warn!(%error, "cannot replace the log of a bulk load with a snapshot, so that log \
                     uses disk space until later snapshots replace it");
-                self.scrub.hurry();
-            }
+            self.scrub.hurry();
         }
     }
 

@@ -110,10 +110,10 @@ impl DataDirectory {
         let directory = DataDirectory { fs, path: path.clone() };
         let listing = DataDirectoryListing::scan(&*directory.fs, path).unwrap_or_default();
         // Locking creates the lock file, so take the lock only if there is something to remove.
-        if !listing.leftovers.is_empty() {
-            if let Ok(_lock) = lock(path) {
-                tidy(&*directory.fs, path);
-            }
+        if !listing.leftovers.is_empty()
+            && let Ok(_lock) = lock(path)
+        {
+            tidy(&*directory.fs, path);
         }
         if !listing.has_history() {
             RaftMetadata::read(&*directory.fs, path)?.check_size()?;

@@ -169,10 +169,11 @@ impl ClosedSegments<'_> {
             }
             for entry in self.read(*name, &buffers)?.into_entries() {
                 let index = log.next_index();
-                if let Some(LogReplay { apply, indexes }) = &mut replay {
-                    if indexes.contains(&index) && !apply(index, &entry) {
-                        replay = None;
-                    }
+                if let Some(LogReplay { apply, indexes }) = &mut replay
+                    && indexes.contains(&index)
+                    && !apply(index, &entry)
+                {
+                    replay = None;
                 }
                 log.entries.push(entry);
             }

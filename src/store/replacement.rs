@@ -128,10 +128,10 @@ impl SnapshotWriter {
         self.first_index.raise(through.next());
         self.replacement = None;
         let size = self.snapshots.values().sum();
-        if !self.is_nearly_full(size) {
-            if let Err(error) = self.write(request) {
-                tracing::warn!(%error, "the second copy of a snapshot was not written");
-            }
+        if !self.is_nearly_full(size)
+            && let Err(error) = self.write(request)
+        {
+            tracing::warn!(%error, "the second copy of a snapshot was not written");
         }
         Ok(Some(through))
     }

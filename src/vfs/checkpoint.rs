@@ -170,12 +170,11 @@ impl DatabaseState {
         for (number, page) in self.wal.take_first(self.committed) {
             match self.pages.get_mut(number as usize - 1) {
                 Some(place) => {
-                    if let Some(movable) = &mut self.movable {
-                        if page.in_memory().is_some()
-                            && (place.in_memory().is_none() || number as usize > old_size)
-                        {
-                            movable.add(number);
-                        }
+                    if let Some(movable) = &mut self.movable
+                        && page.in_memory().is_some()
+                        && (place.in_memory().is_none() || number as usize > old_size)
+                    {
+                        movable.add(number);
                     }
                     unused.push(std::mem::replace(place, page));
                 }

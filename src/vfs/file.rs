@@ -377,11 +377,11 @@ unsafe extern "C" fn wal_write(
     // SAFETY: SQLite passes a buffer of `amount` bytes.
     let bytes = unsafe { slice::from_raw_parts(buffer.cast::<u8>(), amount) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_WRITE, || {
-        if let size @ 1.. = implied_size(bytes) {
-            if let Err(limit) = handle.database.admit_size(size) {
-                *handle.exceeded.lock() = Some(limit);
-                return ffi::SQLITE_FULL;
-            }
+        if let size @ 1.. = implied_size(bytes)
+            && let Err(limit) = handle.database.admit_size(size)
+        {
+            *handle.exceeded.lock() = Some(limit);
+            return ffi::SQLITE_FULL;
         }
         let write =
             |state: &mut DatabaseState, at| (write_frame(handle, state, bytes, at), state.fresh_frames.len());
@@ -402,7 +402,7 @@ unsafe extern "C" fn wal_write(
 fn may_grow(frames: u32) -> bool {
     /// The limit is queried once for this many frames, because each query is a system call.
     const CHECK_FRAMES: u32 = 64;
-    let is_checked = frames > 0 && frames % CHECK_FRAMES == 0;
+    let is_checked = frames > 0 && frames.is_multiple_of(CHECK_FRAMES);
     !is_checked || fits_in_file((frames + CHECK_FRAMES) as usize)
 }
 

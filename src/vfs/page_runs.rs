@@ -27,8 +27,7 @@ impl DatabaseImage {
                 PageStorage::File(page) => page.file.file.read_exact_at(out, offset(page.slot)).is_ok(),
                 PageStorage::Memory(_) => false,
             };
-            for (page, content) in run.iter().zip(out.chunks_exact_mut(PAGE_SIZE)) {
-                let content: &mut [u8; PAGE_SIZE] = content.try_into().expect("a chunk is one page");
+            for (page, content) in run.iter().zip(out.as_chunks_mut::<PAGE_SIZE>().0) {
                 // `VfsPage::read` handles pages in memory, and also reports damage to the node.
                 if !is_read || hash(content) != page.hash {
                     content.copy_from_slice(page.read(&mut room).map_err(|error| (position, error))?);

@@ -365,7 +365,7 @@ impl DatabaseState {
     /// Those later steps cannot fail gracefully, so their memory must be secured while SQLite can still roll
     /// the transaction back. The check runs once every [`MEMORY_CHECK_PAGES`] frames.
     pub(super) fn reserve_memory(&mut self, database: &VfsDatabase) -> Result<(), Limit> {
-        if self.wal.frames_ever() % u64::from(MEMORY_CHECK_PAGES) != 0 {
+        if !self.wal.frames_ever().is_multiple_of(u64::from(MEMORY_CHECK_PAGES)) {
             return Ok(());
         }
         let limits = &database.transaction_limits;

@@ -207,7 +207,7 @@ impl MessageType {
         match self {
             MessageType::AppendEntries => size >= APPEND_ENTRIES_SIZE_MIN,
             MessageType::AppendEntriesResult => matches!(size, 24 | 32),
-            MessageType::RequestVote => size >= 32 && size % 8 == 0,
+            MessageType::RequestVote => size >= 32 && size.is_multiple_of(8),
             MessageType::RequestVoteResult => matches!(size, 16 | 24),
             MessageType::InstallSnapshot | MessageType::Difference => size >= INSTALL_SNAPSHOT_SIZE_MIN,
             MessageType::TimeoutNow => size == 24,

@@ -383,22 +383,6 @@ fn the_raft_core_has_no_clock_no_files_and_no_threads() {
 }
 
 #[test]
-fn the_library_has_no_let_chains() {
-    let mut findings = Vec::new();
-    for source in sources().iter().filter(|source| source.is_library()) {
-        let mut follows_let = false;
-        for (number, line) in source.code() {
-            let line = without_comment(line).trim();
-            if line.contains("&& let ") || follows_let && line.starts_with("&& ") {
-                findings.push(format!("{}:{number}", source.path.display()));
-            }
-            follows_let = (line.contains("if let ") || line.contains("while let ")) && !line.ends_with('{');
-        }
-    }
-    report("The library builds with Rust 1.85, which has no let-chains", &findings);
-}
-
-#[test]
 fn files_functions_and_lines_are_not_too_long() {
     let mut findings = Vec::new();
     for source in sources() {

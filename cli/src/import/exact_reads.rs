@@ -118,7 +118,7 @@ impl DatabaseEncoding {
                 bytes.extend(hex::decode(digits).unwrap_or_default());
             }
             Value::Blob(text) => {
-                for decoded in char::decode_utf16(text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]))) {
+                for decoded in char::decode_utf16(text.as_chunks::<2>().0.iter().map(|pair| unit(*pair))) {
                     match decoded.map_err(|error| error.unpaired_surrogate().to_be_bytes()) {
                         Ok(character) => bytes.extend(character.encode_utf8(&mut [0; 4]).bytes()),
                         // Encode an unpaired surrogate in three bytes, as if it were a character, so that it

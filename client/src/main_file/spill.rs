@@ -182,11 +182,11 @@ impl SpilledFrames {
             self.frames = frame..frame;
         }
         let slot = self.frames.len();
-        if slot % GROUP_FRAMES == 0 {
-            if let Err(cause) = self.storage.write(offset_of(slot, 0), &[0; PAGE_SIZE]) {
-                self.truncate(frame);
-                return Err(write_error(cause));
-            }
+        if slot.is_multiple_of(GROUP_FRAMES)
+            && let Err(cause) = self.storage.write(offset_of(slot, 0), &[0; PAGE_SIZE])
+        {
+            self.truncate(frame);
+            return Err(write_error(cause));
         }
         self.frames.end += 1;
         Ok(true)

@@ -359,7 +359,7 @@ impl ConnectionWal {
         }
         let frames = self.open_frames();
         let is_spilling = self.open_on_disk() > 0;
-        let must_look = frames >= MEMORY_FRAMES && frames % MEMORY_LOOK_FRAMES == 0;
+        let must_look = frames >= MEMORY_FRAMES && frames.is_multiple_of(MEMORY_LOOK_FRAMES);
         if must_look
             && frames > TRANSACTION_PAGES_MAX as usize
             && (!is_spilling || self.spilled.storage.is_in_memory())
@@ -563,7 +563,7 @@ impl ConnectionWal {
 /// Continues a WAL checksum over `bytes`, whose length must be a multiple of 8.
 pub fn checksum([mut first, mut second]: [u32; 2], bytes: &[u8], is_big_endian: bool) -> [u32; 2] {
     let decode = if is_big_endian { u32::from_be_bytes } else { u32::from_le_bytes };
-    for &[a, b, c, d, e, f, g, h] in bytes.chunks_exact(8).filter_map(<[u8]>::first_chunk::<8>) {
+    for &[a, b, c, d, e, f, g, h] in bytes.as_chunks().0 {
         first = first.wrapping_add(decode([a, b, c, d])).wrapping_add(second);
         second = second.wrapping_add(decode([e, f, g, h])).wrapping_add(first);
     }

@@ -189,10 +189,10 @@ impl Router {
         work: impl Future<Output = Result<T, RoundTripError>>,
     ) -> Result<T, RoundTripError> {
         let mut work = pin!(work);
-        if !wait.is_zero() {
-            if let Ok(outcome) = timeout_at(deadline.min(Instant::now() + wait), &mut work).await {
-                return outcome.inspect_err(|error| self.note_failure(peer, error));
-            }
+        if !wait.is_zero()
+            && let Ok(outcome) = timeout_at(deadline.min(Instant::now() + wait), &mut work).await
+        {
+            return outcome.inspect_err(|error| self.note_failure(peer, error));
         }
         self.supervise(peer, deadline, work).await
     }

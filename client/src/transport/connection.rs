@@ -203,7 +203,7 @@ impl ServerConnection {
     #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only the page client needs it"))]
     pub(crate) fn into_stream(self) -> Option<Stream> {
         let is_idle = self.is_ready() && self.received.is_empty() && self.out.is_empty();
-        let stream = self.stream.into_any().downcast().ok()?;
+        let stream = (self.stream as Box<dyn std::any::Any>).downcast().ok()?;
         is_idle.then_some(*stream)
     }
 
@@ -543,10 +543,10 @@ impl ServerConnection {
 
     async fn prepare_new(&mut self, sql: &str) -> Result<CachedStatement, RoundTripError> {
         refuse_nul(sql)?;
-        if self.statements.len() >= CACHED_STATEMENTS_MAX {
-            if let Some((_, oldest)) = self.statements.pop() {
-                self.unneeded.push(oldest.id);
-            }
+        if self.statements.len() >= CACHED_STATEMENTS_MAX
+            && let Some((_, oldest)) = self.statements.pop()
+        {
+            self.unneeded.push(oldest.id);
         }
         let finalized = std::mem::take(&mut self.unneeded);
         for statement in &finalized {

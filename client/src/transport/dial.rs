@@ -29,15 +29,9 @@ pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
 /// [`Transport`] that can be downcast to its concrete type.
-pub(crate) trait AnyTransport: Transport {
-    fn into_any(self: Box<Self>) -> Box<dyn Any>;
-}
+pub(crate) trait AnyTransport: Transport + Any {}
 
-impl<T: Transport + 'static> AnyTransport for T {
-    fn into_any(self: Box<Self>) -> Box<dyn Any> {
-        self
-    }
-}
+impl<T: Transport + Any> AnyTransport for T {}
 
 type DialFuture = Pin<Box<dyn Future<Output = io::Result<Box<dyn AnyTransport>>> + Send>>;
 

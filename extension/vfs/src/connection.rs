@@ -164,11 +164,11 @@ impl ExtensionConnection {
             }
             return Err(error);
         }
-        if let Some(path) = &self.link_path {
-            if let Err(error) = check_not_moved_back(path) {
-                self.main.source().unlock();
-                return Err(error);
-            }
+        if let Some(path) = &self.link_path
+            && let Err(error) = check_not_moved_back(path)
+        {
+            self.main.source().unlock();
+            return Err(error);
         }
         // A checkpoint may have restarted the WAL.
         if self.index.frames() == 0 {

@@ -563,11 +563,12 @@ unsafe extern "C" fn lock_index(file: *mut Sqlite3File, first: c_int, _: c_int, 
     let place = unsafe { (*file.cast::<OpenFile>()).database };
     // SAFETY: no other method is running.
     let database = unsafe { &*place };
-    if database.has_exclusive_lock && database.connection.is_idle() {
-        if let Some(name) = database.name() {
-            // SAFETY: SQLite calls this method, and the reference `database` is not used again.
-            unsafe { set_locking_mode(place, Some(&name), "normal") };
-        }
+    if database.has_exclusive_lock
+        && database.connection.is_idle()
+        && let Some(name) = database.name()
+    {
+        // SAFETY: SQLite calls this method, and the reference `database` is not used again.
+        unsafe { set_locking_mode(place, Some(&name), "normal") };
     }
     let change = |database: &mut OpenClusterDatabase| {
         let connection = &mut database.connection;

@@ -90,7 +90,7 @@ impl FrameHeader {
 
 /// Builds the header for a body of `size` bytes, which must be a multiple of 8.
 pub(super) fn header(kind: u8, schema: u8, size: u64) -> Result<FrameHeader, TooLarge> {
-    assert!(size % 8 == 0, "frame body of {size} bytes is not a whole number of words");
+    assert!(size.is_multiple_of(8), "frame body of {size} bytes is not a whole number of words");
     let words = u32::try_from(size / 8).map_err(|_| TooLarge { size, limit: u64::from(u32::MAX) * 8 })?;
     Ok(FrameHeader { words, kind, schema, extra: 0 })
 }

@@ -304,7 +304,10 @@ pub struct PageCommit {
 impl PageCommit {
     /// Returns the number and the content of each written page.
     pub fn pages(&self) -> impl Iterator<Item = (u32, &[u8])> {
-        self.numbers.iter().copied().zip(self.images.chunks_exact(PAGE_SIZE))
+        self.numbers
+            .iter()
+            .copied()
+            .zip(self.images.as_chunks::<PAGE_SIZE>().0.iter().map(|image| &image[..]))
     }
 
     /// Appends the frame of this request up to the page contents, and ignores [`PageCommit::images`]. This

@@ -207,9 +207,11 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
         let count = usize::from(u16::from_be_bytes([header[3], header[4]]));
         let offsets = |start: usize| {
             header[start..]
-                .chunks_exact(2)
+                .as_chunks::<2>()
+                .0
+                .iter()
                 .take(count)
-                .map(|at| usize::from(u16::from_be_bytes([at[0], at[1]])))
+                .map(|at| usize::from(u16::from_be_bytes(*at)))
         };
         match header[0] {
             INTERIOR_TABLE_PAGE => {
@@ -285,7 +287,7 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
                 return text.to_vec();
             }
         };
-        let units: Vec<u16> = text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+        let units: Vec<u16> = text.as_chunks::<2>().0.iter().map(|pair| unit(*pair)).collect();
         // SQLite combines an unpaired surrogate with whatever follows, even with a quote, and so would see
         // another text.
         self.is_damaged |= char::decode_utf16(units.iter().copied()).any(|sign| sign.is_err());

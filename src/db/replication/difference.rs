@@ -557,7 +557,7 @@ impl Assembly {
         self.pages.push(page);
         self.figures.pages += 1;
         let is_last = self.pages.len() == *size;
-        if is_last || self.pages.len() % STORED_PAGES == 0 {
+        if is_last || self.pages.len().is_multiple_of(STORED_PAGES) {
             // In disk mode, move the latest pages to the scratch file. The first page of a database must stay
             // in memory.
             let first = self.pages.len().saturating_sub(STORED_PAGES).max(1);

@@ -119,10 +119,10 @@ fn differences(id: u64, old: &ObservedStatus, new: &ObservedStatus) -> Vec<Event
     if new.is_space_low != old.is_space_low {
         events.push(if new.is_space_low { Event::DiskSpaceLow } else { Event::DiskSpaceBack });
     }
-    if old.fault.is_none() {
-        if let Some(fault) = &new.fault {
-            events.push(Event::Fault(fault.clone()));
-        }
+    if old.fault.is_none()
+        && let Some(fault) = &new.fault
+    {
+        events.push(Event::Fault(fault.clone()));
     }
     events
 }

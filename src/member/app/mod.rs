@@ -261,17 +261,17 @@ impl RunningAppNode {
         let mut contact = self.contact.lock();
         let Some(contact) = contact.take() else { return Ok(()) };
         let status = self.observer.clone().status();
-        if self.needs_handover(&status) {
-            if let Err(error) = self.node.handover() {
-                tracing::info!(%error, "not everything could be handed over before the stop");
-            }
+        if self.needs_handover(&status)
+            && let Err(error) = self.node.handover()
+        {
+            tracing::info!(%error, "not everything could be handed over before the stop");
         }
         let contact = contact.stop(Duration::from_millis(STOP_TIMEOUT_MS));
         let servers = self.servers();
-        if !servers.is_empty() {
-            if let Err(error) = self.servers.replace(&servers) {
-                tracing::warn!(%error, "cannot write the list of servers");
-            }
+        if !servers.is_empty()
+            && let Err(error) = self.servers.replace(&servers)
+        {
+            tracing::warn!(%error, "cannot write the list of servers");
         }
         self.node.stop()?;
         contact.map_err(|_| NodeError::Node("the connect function has not returned".into()))

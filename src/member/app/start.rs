@@ -143,10 +143,11 @@ impl NodeBuilder {
         // server that is alone because the others were removed, or after a forced recovery, may keep its old
         // `join` setting.
         let has_bootstrapped_alone = !is_new && started.observer.has_started_alone();
-        if has_bootstrapped_alone && !self.join.is_empty() {
-            if let Some(other) = others.first() {
-                return Err(has_own_cluster(other, "join"));
-            }
+        if has_bootstrapped_alone
+            && !self.join.is_empty()
+            && let Some(other) = others.first()
+        {
+            return Err(has_own_cluster(other, "join"));
         }
         let servers = StoredServerList::new(files, known.clone());
         let client = self.client(&started, &others, &servers);

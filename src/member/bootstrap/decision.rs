@@ -207,11 +207,10 @@ impl BootstrapInputs<'_> {
         let leaders: Vec<_> = self.clusters().filter(|(_, _, leads)| *leads).collect();
         let mut own =
             leaders.iter().filter_map(|(at, servers, _)| Some((self.id_in(servers)?, *at, *servers)));
-        if let Some((id, leader, servers)) = own.next() {
-            if own.all(|(other, at, theirs)| other == id && self.are_related((leader, servers), (at, theirs)))
-            {
-                return self.replace(id, leader, servers);
-            }
+        if let Some((id, leader, servers)) = own.next()
+            && own.all(|(other, at, theirs)| other == id && self.are_related((leader, servers), (at, theirs)))
+        {
+            return self.replace(id, leader, servers);
         }
         let Some((leader, servers, _)) = leaders.first() else {
             let running: Vec<&str> = self.clusters().map(|(address, ..)| address.as_str()).collect();

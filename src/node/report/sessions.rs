@@ -208,10 +208,10 @@ impl SessionActivity {
 
     /// Records the program name and process id that the client has sent.
     pub fn set_program(&self, program: Program) {
-        if self.program.lock().replace(program) != Some(program) {
-            if let Some(progress) = &*self.progress.lock() {
-                progress.set_client(self.client(), &self.write_lock_ns);
-            }
+        if self.program.lock().replace(program) != Some(program)
+            && let Some(progress) = &*self.progress.lock()
+        {
+            progress.set_client(self.client(), &self.write_lock_ns);
         }
     }
 

@@ -147,10 +147,10 @@ impl Watcher {
         }
         // Accept the commit index also while no leader is known, because a leader's first message arrives
         // before this server follows that leader.
-        if let Message::AppendEntries(append) = message {
-            if self.view.leader.is_none_or(|leader| leader == from) {
-                self.view.leader_commit = append.leader_commit;
-            }
+        if let Message::AppendEntries(append) = message
+            && self.view.leader.is_none_or(|leader| leader == from)
+        {
+            self.view.leader_commit = append.leader_commit;
         }
         // A snapshot removes the whole lag of a follower at once, and the follower is then ready. So publish
         // the follower's reply without delay.

@@ -216,10 +216,10 @@ pub fn next_step(
     if let Some(position) = placement.leader_with_space() {
         return Some(RoleStep::Transfer(members[position].id));
     }
-    if let Some(change) = required_change(RolePlan::new(members, fitness), targets, leader) {
-        if !placement.drops_needed_standby(change) {
-            return Some(RoleStep::Required(change));
-        }
+    if let Some(change) = required_change(RolePlan::new(members, fitness), targets, leader)
+        && !placement.drops_needed_standby(change)
+    {
+        return Some(RoleStep::Required(change));
     }
     let promote = |position: usize, role| RoleStep::Rebalance(RoleChange { id: members[position].id, role });
     if let Some(position) = placement.voter_with_space().or_else(|| placement.better_voter()) {
@@ -241,10 +241,11 @@ pub fn next_leaders(
 ) -> Vec<(ServerId, (Standing, u64))> {
     let mut voters = Vec::new();
     for (member, fitness) in members.iter().zip(fitness) {
-        if let Some(metadata) = member.online {
-            if member.role == RaftRole::Voter && member.id != leaving {
-                voters.push((member.id, (Standing::of(member.role, *fitness), metadata.weight)));
-            }
+        if let Some(metadata) = member.online
+            && member.role == RaftRole::Voter
+            && member.id != leaving
+        {
+            voters.push((member.id, (Standing::of(member.role, *fitness), metadata.weight)));
         }
     }
     voters.sort_by_key(|(_, rank)| *rank);
@@ -414,10 +415,11 @@ impl RolePlan<'_> {
     fn keep_odd(&mut self, target: usize) {
         let voters = self.holders(RaftRole::Voter).count();
         let mut offline = self.members.iter().map(|m| m.role == RaftRole::Voter && m.online.is_none());
-        if voters < target && voters % 2 == 0 {
-            if let Some(position) = offline.position(|is_kept| is_kept) {
-                self.roles[position] = RaftRole::Voter;
-            }
+        if voters < target
+            && voters.is_multiple_of(2)
+            && let Some(position) = offline.position(|is_kept| is_kept)
+        {
+            self.roles[position] = RaftRole::Voter;
         }
     }
 

@@ -100,7 +100,7 @@ impl BusyPolling {
     /// in a row.
     pub fn poll_in_transaction(&mut self, poll: impl FnOnce() -> bool) {
         let misses = self.transaction_misses;
-        let polls = misses < TRANSACTION_MISSES_MAX || misses % TRANSACTION_PAUSE_REQUESTS == 0;
+        let polls = misses < TRANSACTION_MISSES_MAX || misses.is_multiple_of(TRANSACTION_PAUSE_REQUESTS);
         self.transaction_misses = if polls && poll() { 0 } else { misses.wrapping_add(1) };
     }
 

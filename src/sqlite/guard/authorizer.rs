@@ -195,7 +195,7 @@ impl AuthorizerState {
     fn is_hook_due(&self) -> bool {
         let calls = self.authorizations.load(Ordering::Relaxed).wrapping_add(1);
         self.authorizations.store(calls, Ordering::Relaxed);
-        calls % CHECKED_AUTHORIZATIONS == 0
+        calls.is_multiple_of(CHECKED_AUTHORIZATIONS)
     }
 
     fn note(&self, change: impl FnOnce(&mut Properties)) -> c_int {

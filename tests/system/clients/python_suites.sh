@@ -8,7 +8,7 @@ set -eu
 cd "$(dirname "$0")/../../.."
 . tests/system/support/setup.sh
 
-[ -d build/venv/suites ] || skip "no Python 3.13 or newer (make deps)"
+[ -d build/venv/suites ] || skip "the Python clients are missing (make deps)"
 reason=$(sh tests/system/support/namespaces.sh)
 [ -z "$reason" ] || skip "$reason"
 LEFT_OUT="leader_flip or cluster_control or add_remove_round_trip"

@@ -15,7 +15,7 @@ ROWS=20
 ADDRESS=127.0.0.1:$(free_port)
 PROGRAM=$STAGE/bin/dqlite
 for source in c-tests/host.c c-tests/recover.c; do
-    cc -std=gnu99 -Wall -Wextra -Iinclude -o "$WORK/$(basename "$source" .c)" "$source" \
+    cc -std=gnu23 -Wall -Wextra -Iinclude -o "$WORK/$(basename "$source" .c)" "$source" \
         c-tests/wire_client.c \
         "$OUR_LIBRARY_PATH/libdqlite.so.0"
 done

@@ -74,7 +74,7 @@ if [ -x build/venv/bin/python ]; then
     run "Connect with asyncio" python docs/guide/python.md
     expect_people "Barbara 40" "$(cat "$WORK/python.log")"
 else
-    skip "no Python 3.13 or newer (make deps)"
+    skip "the Python clients are missing (make deps)"
 fi
 
 . tests/system/support/go_env.sh

@@ -1,12 +1,10 @@
-"""The crate as others get it: beside their crates, with the oldest Rust, and from a registry.
+"""The crate as others get it: beside their crates, with other features, and from a registry.
 
 The builds are not optimised, and share the folders below build/crate.
 """
 
-import os
 import re
 import shutil
-import subprocess
 import tarfile
 import tomllib
 
@@ -14,11 +12,9 @@ import pytest
 
 from harness import BUILD, ROOT
 from harness.builds import LEAN, UNOPTIMISED
-from harness.processes import succeeds
 
 pytestmark = [pytest.mark.long, pytest.mark.busy, pytest.mark.compiles, pytest.mark.xdist_group("crate")]
 MANIFEST = tomllib.loads((ROOT / "Cargo.toml").read_text())
-OLDEST = MANIFEST["package"]["rust-version"]
 CURRENT = LEAN | {"CARGO_TARGET_DIR": BUILD / "crate/current"}
 DQLITE = f'dqlite = {{ path = "{ROOT}" }}'
 TOKIO = 'tokio = { version = "1", features = ["macros", "rt-multi-thread"] }'
@@ -60,14 +56,6 @@ def host(run, work, free_address):
     return Host(run, work, free_address())
 
 
-@pytest.fixture
-def oldest():
-    """The environment in which cargo is the oldest one that the library allows."""
-    if not succeeds("rustup", "toolchain", "install", OLDEST, "--profile", "minimal", "--no-self-update"):
-        pytest.skip(f"rustup cannot install Rust {OLDEST}")
-    return LEAN | UNOPTIMISED | {"RUSTUP_TOOLCHAIN": OLDEST, "CARGO_TARGET_DIR": BUILD / "crate/oldest"}
-
-
 @pytest.mark.parametrize("neighbour", NEIGHBOURS.values(), ids=NEIGHBOURS)
 def test_resolves_beside(host, neighbour):
     """Adding our crate does not change the release that cargo chooses for another dependency."""
@@ -102,22 +90,18 @@ def test_works_with_the_bundled_sqlite_of_rusqlite(host, work):
 
 
 @pytest.mark.parametrize("features", ["client", "bundled-sqlite chrono jiff serde_json time tls uuid"])
-def test_oldest_rust_compiles_a_dependency(host, oldest, features):
-    """With the newest crates that this compiler can use."""
-    chosen = f"default-features = false, features = {features.split()}"
-    host.depend(f'dqlite = {{ path = "{ROOT}", {chosen} }}', env=oldest)
-    host.cargo("check", "--package=dqlite", env=oldest)
+def test_compiles_as_a_dependency(host, features):
+    host.depend(f'dqlite = {{ path = "{ROOT}", default-features = false, features = {features.split()} }}')
+    host.cargo("check", "--package=dqlite")
 
 
-def test_oldest_rust_builds_the_libraries(run, oldest, work, free_address):
+def test_the_libraries_build_alone(run, work, free_address):
     """As a packager does it, with Cargo.lock."""
-    make = ["make", "CARGO=cargo --locked", f"PREFIX={work}"]
-    env = os.environ | {name: str(value) for name, value in oldest.items()}
-    refusal = subprocess.run(make, env=env, capture_output=True, text=True, check=False)
-    assert refusal.returncode != 0 and "LIBRARIES_ONLY=1" in refusal.stderr
+    make = ["make", "CARGO=cargo --locked", f"PREFIX={work}", "LIBRARIES_ONLY=1"]
+    env = CURRENT | UNOPTIMISED
     # Only the compiler's warnings count: cargo also warns of links that other tests have below build.
-    assert not re.search(r"generated \d+ warning", run(*make, "LIBRARIES_ONLY=1", env=oldest))
-    run(*make, "LIBRARIES_ONLY=1", "install-strip", env=oldest)
+    assert not re.search(r"generated \d+ warning", run(*make, env=env))
+    run(*make, "install-strip", env=env)
     assert (work / "lib/dqlite/vfs.so").exists() and not (work / "bin").exists()
     flags = run("pkg-config", "--cflags", "--libs", work / "lib/pkgconfig/dqlite.pc").split()
     run("cc", "-o", work / "host", "examples/c/host.c", *flags, f"-Wl,-rpath,{work}/lib")

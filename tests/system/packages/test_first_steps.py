@@ -57,16 +57,15 @@ def test_packages(packages, debian):
 
 @pytest.mark.compiles
 def test_cargo(run, debian):
-    """The compiler of this machine stands for that of rustup. Debian's own builds the crate."""
+    """The compiler of this machine stands for that of rustup."""
     debian.add_repository()
     debian.install(line("libsqlite3-dev"))
     sysroot = Path(run("rustc", "--print", "sysroot").strip())
     run("cp", "--archive", "--no-preserve=ownership", sysroot / "bin", sysroot / "lib", debian.root / "opt")
     install = way_to_install(r"cargo install .* URL .*", BUILDS).replace("URL", "$URL")
     debian.shell(f"PATH=/opt/bin:$PATH\n{install}")
-    debian.install("apt-get install --no-install-recommends cargo")
     (debian.root / "root/main.rs").write_text(block("fn main"))
     crate = block("cargo new").replace("\ncargo run", "\ncp ../main.rs src\ncargo run")
-    script = [first_table(without="dqlite run"), "rustc --version", crate, WITHOUT_THE_LEADER]
+    script = [first_table(without="dqlite run"), "PATH=/opt/bin:$PATH", crate, WITHOUT_THE_LEADER]
     output = debian.shell("\n".join(script))
-    assert {"hello", "Ada 36", "replicated: hello"} <= set(output.splitlines()) and "rustc 1.85" in output
+    assert {"hello", "Ada 36", "replicated: hello"} <= set(output.splitlines())

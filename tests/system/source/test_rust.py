@@ -162,7 +162,7 @@ def test_rustdoc(run, options):
 @CARGO_GROUP
 @pytest.mark.compiles
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["oldest", "macos", "miri"])
+@pytest.mark.parametrize("name", ["macos", "miri"])
 def test_toolchain(run, name):
     run("sh", "tests/toolchains.sh", name)
 

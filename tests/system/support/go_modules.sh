@@ -15,12 +15,6 @@ if ! command -v go > /dev/null; then
     echo "there is no Go here"
     exit 77
 fi
-case $(go env GOVERSION) in
-go1.[0-9] | go1.[0-9].* | go1.1* )
-    echo "$(go env GOVERSION) is too old: 1.20 or newer is needed"
-    exit 77
-    ;;
-esac
 log=build/go/download.log
 mkdir -p build/go
 # Several tests call this script at the same time.

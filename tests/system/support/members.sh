@@ -5,7 +5,7 @@ OUR_LIBRARY_PATH=$LIBRARY_PATH
 C_LIBRARY_PATH=${PEER_LIBRARY:-$(debian_library_path)}
 MEMBER=$WORK/member
 export OUR_LIBRARY_PATH C_LIBRARY_PATH MEMBER
-cc -std=gnu99 -Wall -Wextra -Wno-address -Iinclude -o "$MEMBER" c-tests/member.c "$STAGE/lib/libdqlite.so.0"
+cc -std=gnu23 -Wall -Wextra -Wno-address -Iinclude -o "$MEMBER" c-tests/member.c "$STAGE/lib/libdqlite.so.0"
 
 # scenario SECONDS PROGRAM ARGUMENTS...: its nodes do not outlive it, whatever ends it. With ENTER, a command that runs
 # others in surroundings of their own, it runs there.

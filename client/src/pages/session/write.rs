@@ -178,10 +178,11 @@ impl PageSession {
     fn get_lock(&mut self, held: Version) -> Result<Version, Error> {
         let wants = self.wants_for_commit(held);
         let operation = Operation::Lock { held, wait_us: 0 };
-        if wants.lease && !self.lock.is_held() {
-            if let Some(version) = self.use_idle_lock(held, wants) {
-                return Ok(version);
-            }
+        if wants.lease
+            && !self.lock.is_held()
+            && let Some(version) = self.use_idle_lock(held, wants)
+        {
+            return Ok(version);
         }
         let (current, sent) =
             self.ask(TransactionStep::Lock, self.options.timeout, |_| operation.clone(), wants, current)?;
@@ -216,10 +217,11 @@ impl PageSession {
                 if entry.needs_list(now()) { None } else { entry.leases.take_idle_lock(held.digest) };
             // No other session needs the read lease. So make its channel available for the LOCK, which then
             // returns the lease, and the leader need not recall it.
-            if idle_lock.is_none() && entry.has_one_session() {
-                if let Some(channel) = entry.leases.take_holder(database) {
-                    entry.keep(channel);
-                }
+            if idle_lock.is_none()
+                && entry.has_one_session()
+                && let Some(channel) = entry.leases.take_holder(database)
+            {
+                entry.keep(channel);
             }
             idle_lock
         })?;

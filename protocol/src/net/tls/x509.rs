@@ -145,7 +145,8 @@ impl<'a> Certificate<'a> {
 /// Parses a time of the form `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ`.
 fn moment(time: Element<'_>) -> Option<CertificateTime> {
     let digits = time.content.strip_suffix(b"Z").filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
-    let pairs = digits.chunks_exact(2).map(|pair| i64::from((pair[0] - b'0') * 10 + (pair[1] - b'0')));
+    let pairs =
+        digits.as_chunks::<2>().0.iter().map(|pair| i64::from((pair[0] - b'0') * 10 + (pair[1] - b'0')));
     let mut numbers: Vec<i64> = pairs.collect();
     if time.tag == UTC_TIME {
         numbers.insert(0, if *numbers.first()? < 50 { 20 } else { 19 });

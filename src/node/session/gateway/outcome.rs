@@ -42,10 +42,10 @@ impl GatewaySession {
     /// Counts a request if its type executes SQL. The client counts by the type alone, so even a request that
     /// cannot be decoded must be counted.
     pub(super) fn count_request(&mut self, header: FrameHeader) {
-        if header.executes_sql() {
-            if let Some(connection) = &mut self.databases.sql {
-                connection.count_request();
-            }
+        if header.executes_sql()
+            && let Some(connection) = &mut self.databases.sql
+        {
+            connection.count_request();
         }
     }
 

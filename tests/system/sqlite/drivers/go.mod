@@ -2,7 +2,7 @@
 // form uses too.
 module dqlite.test/drivers
 
-go 1.20
+go 1.27
 
 require (
 	github.com/mattn/go-sqlite3 v1.14.16

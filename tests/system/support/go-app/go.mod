@@ -1,7 +1,7 @@
 // Pins the versions of go-dqlite that tests/system/compat/go.sh uses; go.sum has their hashes.
 module dqlite.test/app
 
-go 1.20
+go 1.27
 
 require (
 	github.com/canonical/go-dqlite/v2 v2.0.1

@@ -149,7 +149,7 @@ def cc(run: Runner, stage: Prefix, work: Path) -> Callable[..., Path]:
     """cc(NAME, *sources_and_flags) compiles a C program with the staged headers, and returns its path."""
 
     def build(name: str, *arguments: object) -> Path:
-        flags = ["-std=gnu11", "-g", "-pthread", "-Wall", "-Wextra", f"-I{stage.include}", f"-L{stage.lib}"]
+        flags = ["-std=gnu23", "-g", "-pthread", "-Wall", "-Wextra", f"-I{stage.include}", f"-L{stage.lib}"]
         run("cc", *flags, "-o", work / name, *arguments)
         return work / name
 
@@ -334,7 +334,7 @@ def clients_python(builds: Builds) -> Path:
     """A Python with the clients of dqlite from PyPI."""
     builds.download("python-clients")
     if not (python := BUILD / "venv/bin/python").exists():
-        pytest.skip("no Python 3.13 or newer (make deps)")
+        pytest.skip("the Python clients are missing (make deps)")
     return python
 
 
