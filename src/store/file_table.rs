@@ -185,12 +185,7 @@ static FILES: &[FileTableRow] = {
             Auxiliary,
             "has granted read leases, so the next start waits 150 ms",
         ),
-        row(
-            &[ENCRYPTION_MARK],
-            "tls_mark",
-            Auxiliary,
-            "the node has had TLS, and warns if it starts without",
-        ),
+        row(&[ENCRYPTION_MARK], "tls_mark", Auxiliary, "the node has had TLS, and refuses to start without"),
         row(
             &["cluster.crt", "cluster.key", "cluster.rights"],
             FOREIGN.code,

@@ -83,7 +83,7 @@ pub struct TransferArguments {
 ///
 /// For 15 minutes after a drain, role management does not make the drained node a voter or the leader again.
 /// There are two exceptions. The node may replace a voter that fails. And once the node has been restarted,
-/// it becomes a voter if that is needed to spread the voters over the failure domains.
+/// it becomes a voter if there are too few, or if that spreads the voters over the failure domains.
 ///
 /// Example: dqlite drain -s 10.0.0.1:9001 10.0.0.3:9001
 #[derive(clap::Args)]

@@ -102,24 +102,29 @@ fn variable_names(command: &Command) -> Vec<String> {
     own.chain(command.get_subcommands().flat_map(variable_names)).collect()
 }
 
-/// Returns a warning for each environment variable that looks like a dqlite variable, but is unknown. Fails
-/// if the subcommand `command` is a service, and would run without the option that such a variable means.
+/// Returns each environment variable that looks like a dqlite variable but is unknown, with a warning.
+pub fn unknown_variables(definition: &Command, kind: ProcessKind) -> Vec<(String, String)> {
+    let mut known = variable_names(definition);
+    known.extend(OTHERS.iter().map(|name| name.to_string()));
+    let set = env::vars_os().filter(|(_, value)| !value.is_empty());
+    let names = set.map(|(name, _)| name.to_string_lossy().into_owned());
+    names.filter_map(|name| variable_warning(&name, &known, kind).map(|warning| (name, warning))).collect()
+}
+
+/// Returns the warnings of [`unknown_variables`]. Fails if the subcommand `command` is a service, and would
+/// run without the option that such a variable means.
 pub fn check_names(
     definition: &Command,
     command: &Command,
     given: &ArgMatches,
     kind: ProcessKind,
 ) -> Result<Vec<String>> {
-    let mut known = variable_names(definition);
-    known.extend(OTHERS.iter().map(|name| name.to_string()));
     let is_missing = |option: &&Arg| {
         given.value_source(option.get_id().as_str()).is_none_or(|source| source == ValueSource::DefaultValue)
     };
     let missing: Vec<String> = command.get_arguments().filter(is_missing).filter_map(variable_name).collect();
     let mut warnings = Vec::new();
-    for (name, _) in env::vars_os().filter(|(_, value)| !value.is_empty()) {
-        let name = name.to_string_lossy();
-        let Some(warning) = variable_warning(&name, &known, kind) else { continue };
+    for (name, warning) in unknown_variables(definition, kind) {
         if let Some(meant) = nearest(&name, &missing).filter(|_| kind == ProcessKind::Service) {
             bail!("the variable {} is unknown. Rename it to {meant}, or unset it", printable(&name));
         }

@@ -27,7 +27,7 @@ use clap::{ArgMatches, Command};
 use crate::error::render;
 use crate::output::{CommandOutcome, failed, printable, program_name};
 use crate::shell::{self, NameDoubts};
-use crate::subcommand::Subcommand;
+use crate::subcommand::{ProcessKind, Subcommand};
 use launch::{Invocation, MissingCluster};
 
 pub use definition::definition;
@@ -87,6 +87,10 @@ pub fn run(groups: &[CommandGroup], line: &[OsString]) -> CommandOutcome {
             let _ = error.print();
             if !variables.is_empty() {
                 eprintln!("\nThese variables of the environment count as options: {}", variables.join(", "));
+            }
+            // A required option may be missing because its variable is misspelt.
+            for (_, warning) in environment::unknown_variables(&definition, ProcessKind::Tool) {
+                eprintln!("{}: {warning}", program_name());
             }
         }
         Err(problem) => drop(failed(false, &printable(&render(&problem)))),

@@ -34,7 +34,7 @@ use crate::subcommand::{ProcessKind, Properties, Subcommand};
 /// data and is able to vote. The node also reports that it is ready if too few other nodes are running to
 /// elect a leader, or while it waits for its cluster, so that you can start the nodes one after another.
 ///
-/// Example: dqlite serve --dir data --cluster 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001
+/// Example: dqlite serve --dir data --cluster db1:9001,db2:9001,db3:9001 -c cluster.crt -k cluster.key
 #[derive(clap::Args)]
 pub struct ServeArguments {
     /// Data directory of this node. The directory is created if it does not exist

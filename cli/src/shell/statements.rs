@@ -140,7 +140,7 @@ impl Shell {
     /// rollback.
     pub async fn close(&mut self) {
         if self.roll_back().await {
-            warn("The open transaction was rolled back, because it has no COMMIT.");
+            warn("The open transaction was rolled back, because no COMMIT was executed.");
         }
     }
 

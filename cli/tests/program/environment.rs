@@ -61,6 +61,8 @@ fn a_service_does_not_run_without_an_option_whose_variable_is_misspelt() {
         let advice = output.split_once("Rename it to ").and_then(|(_, rest)| rest.split(',').next());
         assert!(code != 0 && advice == meant, "{variable}: {output}");
     }
+    let (code, output) = run(&[("DQLITE_CRET", "a.crt"), ("DQLITE_KEY", "a.key")], &serve);
+    assert!(code == 2 && output.contains("DQLITE_CRET is unknown"), "{output}");
 }
 
 #[test]

@@ -314,8 +314,8 @@ impl Facts<'_> {
             ),
         };
         format!(
-            "Too many voters have lost data, and they elect no leader, because {reason}. {condition}, stop \
-             all servers and run `dqlite recover` with the directories of all servers."
+            "Too many voters may have lost data, and they elect no leader, because {reason}. {condition}, \
+             stop all servers and run `dqlite recover` with the directories of all servers."
         )
     }
 }

@@ -81,8 +81,8 @@ fn missing_commits(snapshot: &ClusterSnapshot) -> Option<Finding> {
     Some(Finding::new(FindingCode::CommitsMissing, text))
 }
 
-/// Returns a finding if so many voters have new or damaged data directories that the other voters are not a
-/// majority.
+/// Returns a finding if so many voters have new, copied or damaged data directories that the other voters
+/// are not a majority.
 ///
 /// Such a voter normally votes again only after the other voters have committed an entry without it, which
 /// they cannot do here. The message therefore says when a roll call of the servers helps, and otherwise
@@ -104,11 +104,11 @@ fn lost_majority(snapshot: &ClusterSnapshot) -> Option<Finding> {
     }
     let program = program_name();
     let text = format!(
-        "The majority is lost: {} of {} voters give no votes, because their directories are new or damaged \
-         ({}). Nothing can be committed. If those directories are only damaged, start all voters and \
-         stand-bys: within a minute they elect the server with the most complete log, or say here why they \
-         cannot. If a directory is new or a server is gone, waiting does not help. Then stop all servers, \
-         and run `{program} recover` with every directory that has data: it takes the newest. See \
+        "The majority is lost: {} of {} voters give no votes, because their directories are new, copied or \
+         damaged ({}). Nothing can be committed. If those directories are copied or damaged, start all \
+         voters and stand-bys: within a minute they elect the server with the most complete log, or say here \
+         why they cannot. If a directory was empty or a server is gone, waiting does not help. Then stop all \
+         servers, and run `{program} recover` with every directory that has data: it takes the newest. See \
          `{program} recover --help`.",
         new.len(),
         all.len(),
