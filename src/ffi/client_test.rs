@@ -106,7 +106,7 @@ impl Subject for rusqlite::Connection {
                 |row: &rusqlite::Row<'_>| Ok((0..columns).map(|i| value(row.get_ref_unwrap(i))).collect());
             statement.query_map([], row)?.collect()
         });
-        rows.map_err(|error| error.sqlite_error().map_or(int::ERROR, |error| error.extended_code.get()))
+        rows.map_err(|error| error.sqlite_error().map_or(int::ERROR, |error| error.extended_code))
     }
 
     fn batch(&mut self, sql: &str) -> Outcome {

@@ -214,9 +214,8 @@ fn play_on_sqlite(plain: &mut rusqlite::Connection, statements: &[&str]) -> Play
             let count = statement.column_count();
             statement.query_map([], |row| (0..count).map(|column| row.get(column)).collect())?.collect()
         });
-        let code = |error: rusqlite::Error| {
-            error.sqlite_error().map_or(SQLITE_ERROR, |error| error.extended_code.get())
-        };
+        let code =
+            |error: rusqlite::Error| error.sqlite_error().map_or(SQLITE_ERROR, |error| error.extended_code);
         let changes_rows = ["INSERT", "UPDATE", "DELETE"].iter().any(|word| sql.starts_with(word));
         let rows = rows.map_err(|error| (Some(position), code(error)))?;
         results.push((rows, if changes_rows { transaction.changes() } else { 0 }));

@@ -201,7 +201,7 @@ fn refused(error: rusqlite::Error) -> Outcome {
         rusqlite::Error::SqliteFailure(error, message) => (error.extended_code, message),
         other => panic!("{other}"),
     };
-    Outcome::Refused { code: code.get() as u64, message: message.unwrap_or_default() }
+    Outcome::Refused { code: code as u64, message: message.unwrap_or_default() }
 }
 
 fn cell(value: ValueRef<'_>) -> Cell {

@@ -19,7 +19,7 @@
 use std::collections::HashMap;
 
 use dqlite::Transaction;
-use rusqlite::types::ValueRef;
+use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, params_from_iter};
 
 use super::exact_reads::{self, each_row, one};
@@ -179,7 +179,7 @@ fn stored_hashes(
     source.each_row(table, with_rowid, |row| {
         let hash = if converts {
             delete.execute([])?;
-            insert.execute(params_from_iter(row))?;
+            insert.execute(params_from_iter(row.iter().map(|value| ToSqlOutput::Borrowed(*value))))?;
             select.query_row([], |stored| {
                 let values: rusqlite::Result<Vec<ValueRef<'_>>> =
                     (0..row.len()).map(|at| stored.get_ref(at)).collect();

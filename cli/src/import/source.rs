@@ -455,7 +455,7 @@ fn explain_first_read(error: rusqlite::Error) -> anyhow::Error {
         ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked => {
             anyhow!("another program has locked the file. Try again when its transaction has ended")
         }
-        _ if extended_code.get() == ffi::SQLITE_READONLY_ROLLBACK => {
+        _ if extended_code == ffi::SQLITE_READONLY_ROLLBACK => {
             anyhow!(
                 "a program has ended in the middle of a transaction, which only a writer can roll back. Keep \
                  the journal beside the file, and run: sqlite3 FILE 'PRAGMA quick_check'"

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use rusqlite::ToSql;
-use rusqlite::types::{Assign, ValueRef};
+use rusqlite::types::{ToSqlOutput, ValueRef};
 
 use crate::output::printable;
 use crate::quoting;
@@ -36,8 +36,8 @@ impl From<ValueRef<'_>> for StoredValue {
 }
 
 impl ToSql for StoredValue {
-    fn to_sql(&self, target: Assign) -> rusqlite::Result<()> {
-        self.borrowed().to_sql(target)
+    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
+        Ok(ToSqlOutput::Borrowed(self.borrowed()))
     }
 }
 

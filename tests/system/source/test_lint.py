@@ -17,7 +17,7 @@ def test_scripts(run, builds):
 
 
 def test_the_ansible_role(run, python_with, work):
-    tools = python_with("ansible-core==2.19.15", "ansible-lint==26.11.0").parent
+    tools = python_with("ansible-core==2.22.1", "ansible-lint==27.1.0").parent
     settings = {"PATH": f"{tools}:{os.environ['PATH']}", "ANSIBLE_HOME": work, "LC_ALL": "C.UTF-8"}
     # A copy, because the linter leaves a cache beside the files.
     copy = shutil.copytree(ROOT / "packaging/ansible", work / "ansible")

@@ -92,13 +92,13 @@ impl FilePages {
         let directory = tempfile::tempdir().map_err(|error| no_copy(&error))?;
         crate::interruption::remove_on_signal(directory.path().into())?;
         let copy = back_up(&source.db, &directory.path().join("copy"));
-        let (copy, mut reader) = copy.map_err(|error| no_copy(&error))?;
+        let (copy, reader) = copy.map_err(|error| no_copy(&error))?;
         if page_size as usize == PAGE_SIZE {
             return FilePages::read(copy, page_count, None).map_err(|error| no_copy(&error));
         }
         let converted = directory.path().join("converted");
         let file = File::create_new(&converted).map_err(|error| no_copy(&error))?;
-        convert(&mut reader, &converted).map_err(|error| match error.sqlite_error_code() {
+        convert(&reader, &converted).map_err(|error| match error.sqlite_error_code() {
             Some(rusqlite::ErrorCode::Unknown) => anyhow!(
                 "they have {page_size} bytes each, and converting them needs your application's own SQLite \
                  ({error}). Run this in the application, and import the new file: PRAGMA page_size = \
@@ -161,7 +161,7 @@ fn back_up(source: &Connection, path: &Path) -> Result<(File, Connection)> {
 
 /// Copies `db` into the empty file `to`, with pages of [`PAGE_SIZE`] bytes. Unlike a plain VACUUM,
 /// `VACUUM INTO` keeps the row ids.
-fn convert(db: &mut Connection, to: &Path) -> rusqlite::Result<()> {
+fn convert(db: &Connection, to: &Path) -> rusqlite::Result<()> {
     // With `writable_schema`, SQLite tolerates views and triggers that it cannot parse. VACUUM copies them as
     // text.
     db.execute_batch("PRAGMA writable_schema = ON")?;
