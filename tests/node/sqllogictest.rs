@@ -181,7 +181,7 @@ fn run_plain(plain: &rusqlite::Connection, sql: &str, is_query: bool) -> Outcome
         let mut rows = Vec::new();
         let mut batch = rusqlite::Batch::new(plain, sql);
         while let Some(mut statement) = batch.next()? {
-            columns = statement.column_names().map(str::to_owned).collect();
+            columns = statement.column_names().into_iter().map(str::to_owned).collect();
             let mut found = statement.query([])?;
             while let Some(row) = found.next()? {
                 rows.push((0..columns.len()).map(|i| row.get_ref(i).map(cell)).collect::<Result<_, _>>()?);
