@@ -274,14 +274,12 @@ static void find_row(void *arg, size_t count, const char *const *columns, const 
 static int compare_rows(struct wire_client *client, struct group *group)
 {
     struct expected *expected = malloc(sizeof *expected);
-    int i, asked = 0, any_expected = 0, lost = 0;
+    int i, asked = 0, lost = 0;
     if (expected == NULL)
         return 0;
     expected->found = 0;
-    for (i = 0; i < ROWS_MAX / 8; i++) {
+    for (i = 0; i < ROWS_MAX / 8; i++)
         expected->missing[i] = group->acknowledged[i];
-        any_expected |= expected->missing[i];
-    }
     switch (wire_query(client, "SELECT n FROM t", find_row, expected)) {
     case WIRE_OK:
         asked = 1;

@@ -20,7 +20,6 @@ survivors. It fails if a survivor has no reason in survivors.txt.
 import json
 import os
 import re
-import select
 import signal
 import subprocess
 import sys
@@ -125,9 +124,12 @@ def run(test, copy, settings, cpu_s, wall_s):
         command = [*limits, test.program, "--exact", test.function]
         begin = time.monotonic()
         process = subprocess.Popen(command, cwd=copy, env=environment, process_group=0, **quiet)
-        end = os.pidfd_open(process.pid)
-        select.select([end], [], [], wall_s)
-        os.close(end)
+        # WNOWAIT leaves the process to `wait4`, which also returns its processor time.
+        limit = threading.Timer(wall_s, os.killpg, [process.pid, signal.SIGKILL])
+        limit.start()
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        limit.cancel()
+        limit.join()
         os.killpg(process.pid, signal.SIGKILL)
         _, status, usage = os.wait4(process.pid, 0)
         process.returncode = os.waitstatus_to_exitcode(status)

@@ -50,7 +50,7 @@ class Program:
 
     def insert(self, path, author):
         """Writes on a new connection, and returns the error."""
-        connect = f"db = sqlite3.connect('{path}', 0.2, isolation_level=None)"
+        connect = f"db = sqlite3.connect('{path}', timeout=0.2, isolation_level=None)"
         return self.do(f"{connect}; db.execute('INSERT INTO t VALUES (?)', ['{author}']); db.close()")
 
 
@@ -217,7 +217,7 @@ def test_tokens_survive_the_upgrade_of_a_mount(site, stage, last_release, work, 
     installed = Path(shutil.copy(before, work))
     path = site.path(way, installed)
     old = Program(site, *site.lock("outer", before), *site.lock("app", before))
-    assert old.do(f"held = sqlite3.connect('{path}', 0.2, isolation_level=None)") is None
+    assert old.do(f"held = sqlite3.connect('{path}', timeout=0.2, isolation_level=None)") is None
     installed.unlink()
     shutil.copy(stage.program, installed)
     pid = site.mount.process.pid
@@ -227,7 +227,7 @@ def test_tokens_survive_the_upgrade_of_a_mount(site, stage, last_release, work, 
     os.kill(pid, signal.SIGHUP)
     site.mount.await_line("reloaded")
     assert "not reloaded" not in site.mount.logged()
-    assert old.do(f"later = sqlite3.connect('{path}', 0.2, isolation_level=None)") is None
+    assert old.do(f"later = sqlite3.connect('{path}', timeout=0.2, isolation_level=None)") is None
     inserts = [f"{name}.execute('INSERT INTO t VALUES (1)')" for name in ("held", "later")]
     assert [old.do(insert) for insert in inserts] == [None, None]
     with site.successor():

@@ -164,10 +164,9 @@ def full_disk(directory):
         cluster.form([OURS])
         cluster.exec("CREATE TABLE rows (id INTEGER PRIMARY KEY, version INTEGER, text TEXT)")
         rows, ballast = fill(cluster, 1, 60), os.path.join(disk, "ballast")
-        with open(ballast, "wb") as file, contextlib.suppress(OSError):
+        with open(ballast, "wb", buffering=0) as file, contextlib.suppress(OSError):
             while True:
                 file.write(bytes(1 << 20))
-                file.flush()
         session, refused = Session(cluster, 2 * PATIENCE_S), None
         while refused is None:
             try:

@@ -45,7 +45,7 @@ for line in sys.stdin:
     answer = {}
     try:
         if order == "sql":
-            database = database or sqlite3.connect(uri, BUSY_TIMEOUT_S, isolation_level=None, uri=True)
+            database = database or sqlite3.connect(uri, timeout=BUSY_TIMEOUT_S, isolation_level=None, uri=True)
             cursor = database.execute(sql)
             answer = {"rows": cursor.fetchall(), "changed": cursor.rowcount}
         elif order == "fork":

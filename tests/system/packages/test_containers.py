@@ -47,7 +47,10 @@ class Image:
             (folder,) = [text.split()[1] for word, text in lines if word == "COPY" and "--from" not in text]
             place = folder + program.name
             needed = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
-            for source, target in [(program, place), *((path, path) for path in re.findall(r"/\S+", needed))]:
+            # Without a cache of the loader, libraries are found only in its default directories.
+            libraries = [(path, f"/lib/{name}") for name, path in re.findall(r"(\S+) => (/\S+)", needed)]
+            loader = [(path, path) for path in re.findall(r"(?m)^\s*(/\S+)", needed)]
+            for source, target in [(program, place), *libraries, *loader]:
                 self.path(target).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(source, self.path(target))
         for directory in "/proc", "/dev", "/etc":

@@ -39,7 +39,7 @@ def test_a_pool_opens_a_new_or_resolved_name_on_all_its_threads_at_once(mount_ho
 
         def use(path):
             barrier.wait(60)
-            db = sqlite3.connect(path, 60, isolation_level=None)
+            db = sqlite3.connect(path, timeout=60, isolation_level=None)
             db.executescript("BEGIN IMMEDIATE; CREATE TABLE IF NOT EXISTS u (b); COMMIT")
             [(row,)] = db.execute("INSERT INTO u VALUES (1) RETURNING rowid")
             return row

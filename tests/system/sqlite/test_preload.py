@@ -250,8 +250,14 @@ def test_a_mode_without_creation_needs_a_database(files):
 
 
 @PRELOADED
-def test_readers_without_locks_read_fresh_data(files):
-    for count, more in enumerate(["immutable=1", "immutable=true&mode=ro", "nolock=1&mode=ro"]):
+def test_readers_without_locks_get_no_outdated_data(files):
+    parameters = ["nolock=1&mode=ro", "immutable=1", "immutable=true&mode=ro"]
+    # From 3.54 on, SQLite acts on `immutable` before it calls the VFS, which can then only refuse to read.
+    while sqlite3.sqlite_version_info >= (3, 54) and "immutable" in parameters[-1]:
+        db = sqlite3.connect(f"file:link?{parameters.pop()}", uri=True)
+        with contextlib.closing(db), pytest.raises(sqlite3.OperationalError, match="disk I/O error"):
+            db.execute("SELECT a FROM t")
+    for count, more in enumerate(parameters):
         with contextlib.closing(sqlite3.connect(f"file:link?{more}", uri=True)) as db:
             assert db.execute("SELECT a FROM t").fetchall() == [(42 + count,)]
             on_the_wire(NAME, "UPDATE t SET a = a + 1")

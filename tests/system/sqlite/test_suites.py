@@ -57,17 +57,17 @@ def compare(mounting, serve, stage, run, vfs, work):
 
 @pytest.mark.takes(20)
 def test_cpython(compare, run):
-    folders = []
-    if importlib.util.find_spec("test.test_sqlite3") is None:
-        # Debian has the tests of its Python in a package of their own.
-        python = f"python3.{sys.version_info.minor}"
+    if importlib.util.find_spec("test.test_sqlite3"):
+        compare("cpython", sys.executable, 400)
+        return
+    # This Python lacks its tests. Debian has those of its own Python in a package.
+    python = Path("/usr/bin/python3").resolve()
 
-        def fetch(folder):
-            run("apt-get", "-o", "APT::Sandbox::User=root", "download", f"lib{python}-testsuite", cwd=folder)
-            run("dpkg-deb", "-x", *folder.glob("*.deb"), folder)
+    def fetch(folder):
+        run("apt-get", "-o", "APT::Sandbox::User=root", "download", f"lib{python.name}-testsuite", cwd=folder)
+        run("dpkg-deb", "-x", *folder.glob("*.deb"), folder)
 
-        folders.append(downloaded(python, fetch) / "usr/lib" / python / "test")
-    compare("cpython", sys.executable, 400, *folders)
+    compare("cpython", python, 400, downloaded(python.name, fetch) / "usr/lib" / python.name / "test")
 
 
 @pytest.mark.long

@@ -22,7 +22,7 @@ def db(each_way):
 
 
 def connect(name=NAME, timeout=0):
-    return sqlite3.connect(name, timeout, isolation_level=None, check_same_thread=False)
+    return sqlite3.connect(name, timeout=timeout, isolation_level=None, check_same_thread=False)
 
 
 def value(sql, db):

@@ -55,7 +55,7 @@ def serve(descriptor):
             match json.loads(line):
                 case "open", path, busy_timeout_s:
                     database.close()
-                    database = sqlite3.connect(path, busy_timeout_s, isolation_level=None, uri=True)
+                    database = sqlite3.connect(path, timeout=busy_timeout_s, isolation_level=None, uri=True)
                 case "sql", sql:
                     cursor = database.execute(sql)
                     answer = {"rows": cursor.fetchall(), "changed": cursor.rowcount}

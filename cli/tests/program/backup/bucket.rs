@@ -330,17 +330,17 @@ fn the_region_that_the_server_names_is_used() {
 fn only_the_proxy_of_the_scheme_is_used_and_it_gets_virtual_hosted_addresses() {
     let mock = Mock::start(None);
     let proxy = Mock::start(None);
-    let connects = || proxy.count(|request| request.method == "CONNECT");
+    let is_proxied = || proxy.count(|_| true) > 0;
     let mut sandbox = machine(&mock);
     sandbox.variables.push(("HTTPS_PROXY", proxy.url.clone()));
-    assert!(reaches(&sandbox).0 && connects() == 0);
+    assert!(reaches(&sandbox).0 && !is_proxied());
     sandbox.variables.extend([("http_proxy", proxy.url.clone()), ("NO_PROXY", "a, 127.0.0.0/8".into())]);
-    assert!(reaches(&sandbox).0 && connects() == 0);
+    assert!(reaches(&sandbox).0 && !is_proxied());
     let endpoint = mock.url.replace("127.0.0.1", "localhost");
     sandbox.variables.push(("AWS_ENDPOINT_URL_S3", endpoint.clone()));
     fs::create_dir(sandbox.path(".aws")).unwrap();
     fs::write(sandbox.path(".aws/config"), "[default]\ns3 =\n  addressing_style = virtual\n").unwrap();
-    assert!(reaches(&sandbox).0 && connects() == 1);
+    assert!(reaches(&sandbox).0 && is_proxied());
     let host = endpoint.replace("http://", "b.");
     // One list is for files, and one for folders.
     assert_eq!(proxy.count(|request| request.path == "/" && request.header("host") == host), 2);

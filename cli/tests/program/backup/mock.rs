@@ -107,7 +107,9 @@ fn read_request(from: &mut impl BufRead) -> io::Result<Request> {
     let first = lines.next().ok_or(io::ErrorKind::UnexpectedEof)??;
     let words: Vec<&str> = first.split(' ').collect();
     let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
-    let (path, query) = words[1].split_once('?').unwrap_or((words[1], ""));
+    // A proxy gets the whole URL.
+    let target = words[1].strip_prefix("http://").map_or(words[1], |rest| &rest[rest.find('/').unwrap()..]);
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let query = query.split('&').filter_map(|pair| pair.split_once('='));
     let query = query.map(|(name, value)| (name.to_owned(), decoded(value))).collect();
     let mut request = Request { method: words[0].into(), path: decoded(path), query, ..Request::default() };
@@ -165,7 +167,6 @@ impl State {
         let is_new = request.header("if-none-match") == "*";
         let is_unmet = is_new && old.is_some() || !wanted.is_empty() && old.as_deref() != Some(wanted);
         match &*request.method {
-            "CONNECT" => Answer::new(200, ""),
             _ if !request.header("authorization").contains("Signature=") => {
                 Answer::error(403, "AccessDenied")
             }

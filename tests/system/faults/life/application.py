@@ -32,7 +32,8 @@ class SqliteProgram:
         self.db = self.connect()
 
     def connect(self):
-        db = sqlite3.connect(self.file, 0 if "locked" in self.modes else FOREVER_S, isolation_level=None)
+        timeout_s = 0 if "locked" in self.modes else FOREVER_S
+        db = sqlite3.connect(self.file, timeout=timeout_s, isolation_level=None)
         if "exclusive" in self.modes:
             db.execute("PRAGMA locking_mode = EXCLUSIVE")
         return db

@@ -34,7 +34,7 @@ EAGER_DIALS_S = 30
 BALLAST = "CREATE TABLE IF NOT EXISTS b (id INTEGER PRIMARY KEY, content)"
 # Size of a transaction. A SQLite program keeps 8 MiB in memory, and the rest exceeds its temporary directory.
 SPILLED = 18_000_000
-SQLITE_PROGRAM = "import sqlite3, sys; sqlite3.connect(sys.argv[1], 3600).executescript(sys.argv[2])"
+SQLITE_PROGRAM = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=3600).executescript(sys.argv[2])"
 
 
 def has_standbys(profile):

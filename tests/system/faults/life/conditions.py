@@ -11,6 +11,7 @@ from pathlib import Path
 from full_disk import fill
 
 from network import Treatment, both_ways, host
+from pidfd import pidfd_open
 
 PIDFD_GETFD = 438
 RECEIVE_BUFFERS = "/proc/sys/net/ipv4/tcp_rmem"
@@ -64,7 +65,7 @@ def network_counter(machine, group, name):
 
 def sockets_of(machine):
     """Yields a copy of each socket of a node."""
-    process = os.pidfd_open(machine.process.pid)
+    process = pidfd_open(machine.process.pid)
     for path in Path(f"/proc/{machine.process.pid}/fd").iterdir():
         copy = ctypes.CDLL(None).syscall(PIDFD_GETFD, process, int(path.name), 0)
         if copy < 0:

@@ -14,6 +14,7 @@ from disk_faults import LoopDisk
 from cluster import LIBRARIES, OURS, PATIENCE, PATIENCE_S, C, wait_for, with_library
 from logs import whole_lines
 from network import host
+from pidfd import pidfd_open
 
 # The name of the last release among the libraries, beside ours and C.
 RELEASED = "released"
@@ -166,7 +167,7 @@ class Machine:
         """Returns the exit status of the node, without the delays of `Popen.wait` with a timeout."""
         process, self.process = self.process, None
         with contextlib.suppress(ProcessLookupError):
-            ended = os.pidfd_open(process.pid)
+            ended = pidfd_open(process.pid)
             select.select([ended], [], [], PATIENCE_S)
             os.close(ended)
         return process.wait(1)

@@ -24,7 +24,10 @@ cp -r "$tools/base.tar" "$tools/gitea/bin/gitea" "$here/gitea-entrypoint.sh" "$w
 cp -r "$packages" "$work/context/packages"
 
 # The program of an installation is not static, so its libraries are one more layer.
-ldd "$prefix/bin/dqlite" | grep -o '/[^ ]* (' | cut -d ' ' -f 1 | xargs cp --parents -t "$work/context/libraries"
+ldd "$prefix/bin/dqlite" | grep -v '=>' | grep -o '/[^ ]*' | xargs cp --parents -t "$work/context/libraries"
+# Without a cache of the loader, libraries are found only in its default directories.
+mkdir -p "$work/context/libraries/lib"
+ldd "$prefix/bin/dqlite" | grep -o '=> /[^ ]*' | cut -d ' ' -f 2 | xargs cp -t "$work/context/libraries/lib"
 { cat packaging/containers/Containerfile; echo "COPY libraries /"; } > "$work/context/Containerfile"
 build dqlite "$work/context"
 
