@@ -104,9 +104,7 @@ def run_unittests(suite, prefix, run=outcome, left_out=()):
 
 
 def cpython(*folders):
-    import test
-
-    test.__path__.extend(folders)
+    sys.path[:0] = folders
     redirect_sqlite3()
     run_unittests(unittest.defaultTestLoader.loadTestsFromName("test.test_sqlite3"), "test.test_sqlite3.")
 

@@ -5,6 +5,8 @@ differences.toml explains what differs.
 
 import importlib.util
 import json
+import platform
+import subprocess
 import sys
 import tarfile
 import tomllib
@@ -56,18 +58,28 @@ def compare(mounting, serve, stage, run, vfs, work):
 
 
 @pytest.mark.takes(20)
-def test_cpython(compare, run):
+def test_cpython(compare, run, work):
     if importlib.util.find_spec("test.test_sqlite3"):
         compare("cpython", sys.executable, 400)
         return
-    # This Python lacks its tests. Debian has those of its own Python in a package.
+    # This Python lacks its tests, so Debian's Python runs its own. Only the source package has those of sqlite3.
     python = Path("/usr/bin/python3").resolve()
 
     def fetch(folder):
-        run("apt-get", "-o", "APT::Sandbox::User=root", "download", f"lib{python.name}-testsuite", cwd=folder)
-        run("dpkg-deb", "-x", *folder.glob("*.deb"), folder)
+        release = f"Release: {platform.freedesktop_os_release()['VERSION_CODENAME']}"
+        listing = ["apt-get", "indextargets", "--no-release-info", release, "Component: main"]
+        sources = subprocess.check_output([*listing, "--format", "deb-src $(REPO_URI) $(RELEASE) main"], text=True)
+        (work / "sources.list").write_text(sources.splitlines()[0])
+        (work / "lists/partial").mkdir(parents=True)
+        options = [f"Dir::Etc::SourceList={work}/sources.list", "Dir::Etc::SourceParts=-", f"Dir::Cache={work}"]
+        options += [f"Dir::State::Lists={work}/lists", "APT::Sandbox::User=root"]
+        apt = ["apt-get", *(f"-o{option}" for option in options)]
+        run(*apt, "update")
+        run(*apt, "source", "--download-only", python.name, cwd=work)
+        (archive,) = work.glob("*.orig.tar.?z")
+        run("tar", "-xf", archive, "-C", folder, "--strip-components=2", "--wildcards", "*/Lib/test")
 
-    compare("cpython", python, 400, downloaded(python.name, fetch) / "usr/lib" / python.name / "test")
+    compare("cpython", python, 400, downloaded(f"{python.name}-tests", fetch))
 
 
 @pytest.mark.long
