@@ -20,9 +20,10 @@
 //! * **The holder has an open transaction, and its client sends one request after another.** Such a
 //!   transaction usually ends soon, so the same 15 s apply.
 //! * **The holder has an open transaction, and its client has sent nothing** for [`TRANSACTION_PAUSE_MS`] (5
-//!   ms). A session then waits only for the busy timeout, because waiting longer may be a deadlock. A single
-//!   application thread may have opened the transaction on one connection, and then sent the waiting write on
-//!   a second connection. That thread cannot continue the transaction until the write has returned.
+//!   ms) beyond two of its network round trips. A session then waits only for the busy timeout, because
+//!   waiting longer may be a deadlock. A single application thread may have opened the transaction on one
+//!   connection, and then sent the waiting write on a second connection. That thread cannot continue the
+//!   transaction until the write has returned.
 //!
 //! When a session fails, the error [`Busy`] says what the holder was doing.
 //!
@@ -54,8 +55,10 @@ use tokio::time::Instant;
 /// updates and for building indexes, and less than the 20 seconds after which a client gives up by default.
 pub const STALL_MS: u64 = 15_000;
 /// How long the client of an open transaction may be silent before it counts as pausing, in milliseconds.
-/// Even a client on another machine with a busy processor needs less time to send its next request.
+/// A client across a network gets two of its round trips in addition.
 const TRANSACTION_PAUSE_MS: u64 = 5;
+/// The longest round trip that counts for this, in milliseconds.
+const ROUND_TRIP_MAX_MS: u64 = 200;
 /// How much longer a session waits if a pausing holder has input that it has not read yet, in milliseconds.
 /// The wait is limited because the input may be an incomplete request.
 const UNREAD_REQUEST_MS: u64 = 100;
@@ -444,6 +447,13 @@ impl LaneState {
         since + Duration::from_millis(STALL_MS)
     }
 
+    /// Returns how long the client of the idle holder may be silent before it counts as pausing.
+    fn allowed_pause(&self) -> Duration {
+        let round_trip = self.client.as_ref().map_or(Duration::ZERO, |client| client.round_trip());
+        Duration::from_millis(TRANSACTION_PAUSE_MS)
+            + 2 * round_trip.min(Duration::from_millis(ROUND_TRIP_MAX_MS))
+    }
+
     fn decide(&mut self, waiting: &LaneGuard, busy_timeout: Duration) -> WaitDecision {
         if self.holder_number == waiting.number {
             return WaitDecision::Granted;
@@ -453,7 +463,7 @@ impl LaneState {
         let has_many_requests = self.request_ended_at.is_some_and(|at| at > waiting.requested_at);
         let is_first = self.queue.front().is_some_and(|first| first.number == waiting.number);
         let pause_ends_at = match self.holder {
-            Some(HolderActivity::Idle(since)) => Some(since + Duration::from_millis(TRANSACTION_PAUSE_MS)),
+            Some(HolderActivity::Idle(since)) => Some(since + self.allowed_pause()),
             _ => None,
         };
         if is_first && pause_ends_at.is_some_and(|at| at <= now) {

@@ -250,6 +250,35 @@ async fn a_transaction_that_pauses_turns_away_those_whose_timeout_has_passed() {
     assert_eq!(lane.waiting(), 0);
 }
 
+/// A silent client with this round trip.
+struct Distant(Duration);
+
+impl WatchedClient for Distant {
+    fn client_state(&self) -> ClientState {
+        ClientState::Waiting
+    }
+
+    fn has_input(&self) -> bool {
+        false
+    }
+
+    fn round_trip(&self) -> Duration {
+        self.0
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_round_trips_of_a_distant_holder_are_no_pause() {
+    for (round_trip_ms, counted_ms) in [(30, 30), (3_600_000, ROUND_TRIP_MAX_MS)] {
+        let lane = Arc::new(Lane::default());
+        let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
+        holder.keep_for_transaction(Arc::new(Distant(Duration::from_millis(round_trip_ms))));
+        let begin = Instant::now();
+        assert_eq!(lane.acquire(Duration::ZERO, LaneRequest::First).await.err(), Some(Busy::Transaction));
+        assert_eq!(begin.elapsed(), Duration::from_millis(TRANSACTION_PAUSE_MS + 2 * counted_ms));
+    }
+}
+
 /// Executes requests of one millisecond, with pauses slightly shorter than [`TRANSACTION_PAUSE_MS`].
 async fn go_on(holder: &LaneGuard, requests: u64) {
     for _ in 0..requests {

@@ -8,6 +8,7 @@
 //! In the other direction, the Raft thread keeps the leadership state and [`DiskSpace`] up to date here. A
 //! session can thus refuse a write on a follower, or on a nearly full disk, without sending a message.
 
+use super::connection::statement_cache::CacheRoom;
 use super::fairness::turns::Turns;
 use super::fairness::watchdog::Watchdog;
 use super::outcomes::TrackedConnections;
@@ -60,6 +61,8 @@ pub struct Resources {
     pub(super) tracked: Arc<TrackedConnections>,
     /// The open transactions of SQL clients.
     pub(super) sql_transactions: Arc<SqlTransactions>,
+    /// The memory that the statement caches of all connections share.
+    pub(super) cache_room: Arc<CacheRoom>,
     /// The status tables: virtual tables that describe the node, and are added to every SQL connection.
     tables: OnceLock<Vec<Arc<VirtualTable>>>,
     reads: Arc<Semaphore>,
@@ -76,6 +79,7 @@ impl Resources {
     ) -> Resources {
         Resources {
             copy: Arc::new(LocalCopy::new(vfs.clone(), leadership.clone())),
+            cache_room: Arc::new(CacheRoom::new(vfs.memory_budget().clone())),
             registry: Arc::new(DatabaseRegistry::new(vfs)),
             leadership,
             disk_space: Arc::default(),

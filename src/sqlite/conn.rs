@@ -199,10 +199,16 @@ impl Inner {
     /// Resets the authorizer's state. Must be called before a statement is compiled.
     /// [`SqliteStatement::prepare`] explains `is_dry_run`.
     pub(super) fn begin_compilation(&self, is_dry_run: bool) {
+        self.forget_ended_savepoints();
+        self.noticed.begin(is_dry_run);
+    }
+
+    /// Tells the authorizer if the transaction that has used a savepoint is over. The caller must hold the
+    /// lock.
+    pub(super) fn forget_ended_savepoints(&self) {
         if self.noticed.savepoint_used() && self.autocommit() {
             self.noticed.leave_transaction();
         }
-        self.noticed.begin(is_dry_run);
     }
 
     /// Whether no explicit transaction is open. The caller must hold the lock.

@@ -57,7 +57,7 @@ pub use guard::schema_check::check_definitions;
 pub use guard::schema_load::is_loadable;
 pub use guard::stack::thread_begins;
 pub use loadable::{extension_names, load_extension};
-pub use stmt::{CompiledText, LockedStatement, SqliteStatement, SqliteStep, SqliteValue};
+pub use stmt::{CompiledText, LockedStatement, SqliteStatement, SqliteStep, SqliteValue, StatementClass};
 pub use table::{TableCell, TableRows, VirtualTable};
 pub use tokens::has_statement;
 

@@ -10,6 +10,7 @@
 //! ([`SqliteStatement::writes`]), correcting the cases in which `sqlite3_stmt_readonly` is wrong. The node
 //! needs that answer in advance, because a write must wait for other writers and be replicated.
 
+use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int, c_uchar};
 use std::ptr;
 use std::slice;
@@ -40,6 +41,23 @@ pub struct SqliteStatement {
     is_drop: bool,
     pragma: Option<PragmaKind>,
     begins_savepoint: bool,
+    class: StatementClass,
+    has_succeeded: Cell<bool>,
+}
+
+/// What a statement can change besides rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StatementClass {
+    /// Nothing: it is a query, or an INSERT, UPDATE or DELETE.
+    Rows,
+    /// It is a BEGIN.
+    Begin,
+    /// It is a ROLLBACK, of the transaction or to a savepoint.
+    Rollback,
+    /// It is a COMMIT, SAVEPOINT or RELEASE.
+    Control,
+    /// It may change a schema or a setting.
+    Other,
 }
 
 // SAFETY: the statement is used only under the lock of its connection, which any thread may take.
@@ -164,6 +182,14 @@ impl SqliteStatement {
         let deepens_schema = writes && (found.defines || found.writes_schema_table && changes_rows());
         let parses_schema = writes && begins_with(&["ALTER", "VACUUM"]);
         let is_drop = begins_with(&["DROP"]);
+        let class = match () {
+            () if found.pragma.is_some() || deepens_schema => StatementClass::Other,
+            () if changes_rows() || begins_with(&["SELECT", "DELETE", "VALUES"]) => StatementClass::Rows,
+            () if begins_with(&["BEGIN"]) => StatementClass::Begin,
+            () if begins_with(&["ROLLBACK"]) => StatementClass::Rollback,
+            () if begins_with(&["COMMIT", "END", "SAVEPOINT", "RELEASE"]) => StatementClass::Control,
+            () => StatementClass::Other,
+        };
         let inner = Arc::clone(inner);
         let Properties { pragma, begins_savepoint, .. } = found;
         SqliteStatement {
@@ -175,7 +201,19 @@ impl SqliteStatement {
             is_drop,
             pragma,
             begins_savepoint,
+            class,
+            has_succeeded: Cell::new(false),
         }
+    }
+
+    /// Returns what this statement can change besides rows.
+    pub fn class(&self) -> StatementClass {
+        self.class
+    }
+
+    /// Whether the statement was stepped, and its last step has succeeded.
+    pub fn has_succeeded(&self) -> bool {
+        self.has_succeeded.get()
     }
 
     /// Whether this statement may write to a database. This corrects `sqlite3_stmt_readonly`, which for
@@ -292,9 +330,23 @@ impl SqliteStatement {
     /// Returns how often SQLite has compiled the statement again, as it does after a change of the schema.
     /// The result columns can change only then.
     pub fn recompilations(&self) -> u32 {
+        self.status(ffi::SQLITE_STMTSTATUS_REPREPARE)
+    }
+
+    /// Returns the number of bytecode instructions in all executions so far. It wraps around.
+    pub fn instructions(&self) -> u32 {
+        self.status(ffi::SQLITE_STMTSTATUS_VM_STEP)
+    }
+
+    /// Returns the memory of the compiled statement, in bytes.
+    pub fn memory_size(&self) -> u64 {
+        self.status(ffi::SQLITE_STMTSTATUS_MEMUSED).into()
+    }
+
+    fn status(&self, counter: c_int) -> u32 {
         let _guard = self.inner.enter();
         // SAFETY: the statement exists as long as `self`. The counter is not reset.
-        unsafe { ffi::sqlite3_stmt_status(self.raw, ffi::SQLITE_STMTSTATUS_REPREPARE, 0) as u32 }
+        unsafe { ffi::sqlite3_stmt_status(self.raw, counter, 0) as u32 }
     }
 
     /// Returns the number of columns of the result.
@@ -341,12 +393,14 @@ impl SqliteStatement {
     /// Executes one step. The caller must hold the lock of the connection.
     fn make_step(&self) -> Result<SqliteStep, Error> {
         self.inner.refresh_schema()?;
+        self.inner.forget_ended_savepoints();
         if self.parses_schema {
             self.inner.check_stored_schema()?;
         }
         // SAFETY: the statement exists as long as `self`, and the caller holds the lock.
         let code = unsafe { self.inner.step(self.raw) };
         self.inner.resume_hook_panic();
+        self.has_succeeded.set(matches!(code, ffi::SQLITE_ROW | ffi::SQLITE_DONE));
         match code {
             ffi::SQLITE_ROW => Ok(SqliteStep::Row),
             ffi::SQLITE_DONE => {

@@ -111,11 +111,22 @@ struct HandleState {
     /// switches back when the transaction ends.
     reverts: bool,
     reading: Option<Reading>,
+    held: Option<HeldSnapshot>,
     writing: WriteLockState,
     /// The revision to which the pages in SQLite's cache belong, or `None` if SQLite will drop its cache
     /// before it reads again.
     cached: Option<RevisionId>,
     index: WalIndex,
+}
+
+/// The snapshot of an earlier read transaction, which the committed view shows instead of the newest one.
+#[derive(Debug, Clone, Copy)]
+struct HeldSnapshot {
+    revision: Revision,
+    lock: TransactionLock,
+    /// The database's count of dropped states. If it changes, the schema of `revision` must not be read again,
+    /// because the connection would take it for a schema of the present history.
+    invalidations: u64,
 }
 
 /// The state of an open read transaction. A write transaction has this state too.
@@ -235,6 +246,31 @@ impl MainHandle {
         Ok(())
     }
 
+    /// Implements [`super::VfsConnection::hold_outdated_snapshot`].
+    pub(super) fn hold_outdated_snapshot(&self) -> bool {
+        let mut handle = self.state.lock();
+        let Some(Reading { revision, lock, has_own_frames: false, .. }) = handle.reading else {
+            return false;
+        };
+        let mut state = self.database.state.write();
+        let invalidations = self.database.invalidations.load(Ordering::Acquire);
+        if revision.id != state.revision_of(View::Speculative).id && !self.schema_epoch.is_stale() {
+            handle.held =
+                state.locks.duplicate(lock).map(|lock| HeldSnapshot { revision, lock, invalidations });
+        }
+        handle.held.is_some()
+    }
+
+    pub(super) fn release_held_snapshot(&self) {
+        let Some(held) = self.state.lock().held.take() else { return };
+        let mut unused = Vec::new();
+        let mut state = self.database.state.write();
+        state.locks.release(held.lock, &mut unused);
+        let reclaimed = state.reclaim_frames(&self.database);
+        drop((state, unused));
+        reclaimed.finish(&self.database);
+    }
+
     pub(super) fn view(&self) -> View {
         self.state.lock().view
     }
@@ -304,6 +340,7 @@ impl MainHandle {
     pub(super) fn close_wal(&self) {
         self.unlock_write();
         self.unlock_read();
+        self.release_held_snapshot();
         let mut handle = self.state.lock();
         handle.index = WalIndex::default();
         handle.cached = None;
@@ -355,15 +392,24 @@ impl MainHandle {
             return Err(Error::HistoryAbandoned);
         }
         let peeks = self.database.has(DatabaseDefect::ReaderIsSpeculative);
-        let revision = state.revision_of(if peeks { View::Speculative } else { handle.view });
+        let is_reader = handle.view == View::Committed;
+        let held = handle.held.filter(|_| is_reader);
+        let newest = state.revision_of(if peeks { View::Speculative } else { handle.view });
+        let revision = held.map_or(newest, |held| held.revision);
         let is_outdated = handle.cached.is_some_and(|cached| cached != revision.id);
         if is_outdated && !self.database.has(DatabaseDefect::CacheOutlivesCommit) {
             handle.cached = None;
             handle.index.announce_change();
             return Ok(());
         }
-        let is_reader = handle.view == View::Committed;
-        let lock = if is_reader { state.locks.acquire(revision) } else { state.locks.acquire_firm() };
+        let lock = match held {
+            Some(held) if held.invalidations != self.database.invalidations.load(Ordering::Acquire) => {
+                return Err(Error::LostView);
+            }
+            Some(held) => state.locks.duplicate(held.lock).ok_or(Error::LostView)?,
+            None if is_reader => state.locks.acquire(revision),
+            None => state.locks.acquire_firm(),
+        };
         state.speculative_holders += u32::from(!is_reader);
         handle.reading = Some(Reading { revision, lock, has_own_frames: false, fetches: 0 });
         handle.cached = Some(revision.id);
@@ -404,15 +450,13 @@ impl MainHandle {
         unused = handle.end_undecided(&mut state);
         let reading = handle.reading.as_mut().ok_or(Error::Busy)?;
         let place = self.check_view(reading, &state)?;
-        // A reader of the committed view may start to write only while both views are equal.
-        let is_reader = handle.view == View::Committed;
-        if !handle.permit || !state.write_is_free() || is_reader && !state.pipeline.is_empty() {
+        if !handle.permit || !state.write_is_free() {
             return Err(Error::Busy);
         }
         if handle.cached != Some(state.revision_of(View::Speculative).id) {
             return Err(Error::Outdated);
         }
-        if is_reader {
+        if handle.view == View::Committed {
             handle.view = View::Speculative;
             handle.reverts = true;
             state.speculative_holders += 1;

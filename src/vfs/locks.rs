@@ -97,6 +97,14 @@ impl Locks {
         TransactionLock::Reader(revision.id, since)
     }
 
+    /// Acquires a second lock that shares the fate of the reader's `lock`. Returns `None` if that lock has been
+    /// revoked.
+    pub(super) fn duplicate(&mut self, lock: TransactionLock) -> Option<TransactionLock> {
+        let TransactionLock::Reader(id, generation) = lock else { return None };
+        self.readers.get_mut(&id).filter(|readers| readers.since <= generation)?.count += 1;
+        Some(lock)
+    }
+
     /// Releases `lock`. Does nothing if the lock has been revoked. The saved pages of a revision are released
     /// with its last reader.
     pub(super) fn release(&mut self, lock: TransactionLock, unused: &mut Vec<VfsPage>) {

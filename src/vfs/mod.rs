@@ -403,12 +403,26 @@ impl VfsConnection {
     /// Allows an open read transaction in the committed view to become a write transaction. The caller must
     /// hold the write lane.
     ///
-    /// The upgrade succeeds only if no speculative transaction exists at that moment. Otherwise SQLite
-    /// returns `SQLITE_BUSY`, and the statement can be retried once the pipeline is empty. The permission
-    /// ends with the transaction, or with [`VfsConnection::revoke_permit`].
+    /// The upgrade succeeds only if the transaction sees the newest speculative state. Otherwise SQLite
+    /// returns `SQLITE_BUSY_SNAPSHOT`. The permission ends with the transaction, or with
+    /// [`VfsConnection::revoke_permit`].
     pub fn grant_permit(&self) {
         let _guard = self.sqlite.enter();
         self.handle.set_permit(true);
+    }
+
+    /// If the open read transaction is behind the newest speculative state, keeps its snapshot beyond its end
+    /// and returns true. Until [`VfsConnection::release_held_snapshot`], this connection's transactions in the
+    /// committed view get that snapshot.
+    pub fn hold_outdated_snapshot(&self) -> bool {
+        let _guard = self.sqlite.enter();
+        self.handle.hold_outdated_snapshot()
+    }
+
+    /// Ends the effect of [`VfsConnection::hold_outdated_snapshot`]. An open transaction keeps its snapshot.
+    pub fn release_held_snapshot(&self) {
+        let _guard = self.sqlite.enter();
+        self.handle.release_held_snapshot();
     }
 
     /// Sets the size in pages beyond which this connection may not grow the database.

@@ -56,6 +56,10 @@ defects! {
     ReadUnconfirmed,
     /// A connection keeps its page cache although other connections have written.
     CacheOutlivesCommit,
+    /// A transaction goes on to write although a repeated read has given another reply.
+    ChangedReadIsIgnored,
+    /// A transaction whose write is refused reads a newer state from then on.
+    RefusalForgetsSnapshot,
     /// An abort leaves the frames of the speculative transactions in the WAL.
     AbortKeepsNewestFrames,
     /// A connection stays in the speculative view after a write.

@@ -153,6 +153,8 @@ pub const DATABASES: &[Required] = &[
             "transactions proposed together",
             "transfer",
             "undone",
+            "write after a read committed",
+            "write after a read refused",
         ],
     },
     Required {

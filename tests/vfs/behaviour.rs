@@ -613,7 +613,7 @@ fn a_read_transaction_cannot_start_to_write_on_a_speculative_base() {
     assert_eq!(int(&one, "SELECT count(*) FROM t"), 1);
     bench.write(&two, "INSERT INTO t VALUES(2)").unwrap();
     one.grant_permit();
-    assert_eq!(one.execute(b"INSERT INTO t VALUES(3)").unwrap_err().code, SQLITE_BUSY);
+    assert_eq!(one.execute(b"INSERT INTO t VALUES(3)").unwrap_err().code, SQLITE_BUSY_SNAPSHOT);
     assert_eq!(int(&one, "SELECT count(*) FROM t"), 1);
     bench.publish(1);
     let stale = one.execute(b"INSERT INTO t VALUES(3)").unwrap_err();

@@ -213,6 +213,17 @@ impl WireParams {
         }
     }
 
+    /// Returns the size of the remaining values and their types, in bytes.
+    pub fn size(&self) -> usize {
+        self.types.remaining() + self.values.remaining()
+    }
+
+    /// Returns a copy of the remaining values that does not keep the whole request in memory.
+    pub fn detached(&self) -> WireParams {
+        let copy = |reader: &Reader| Reader::new(Bytes::copy_from_slice(reader.rest()));
+        WireParams { types: copy(&self.types), values: copy(&self.values), ..*self }
+    }
+
     /// Whether a text among the values so far has evidently contained a NUL.
     ///
     /// go-dqlite sends such a text whole, although the NUL ends it for the receiver. The rest of the text

@@ -16,29 +16,16 @@
 use bytes::BytesMut;
 
 use super::progress::RequestText;
-use super::query::{Fill, Fits, Query, ResultColumns};
+use super::query::{Fill, Fits, Query};
+use super::statement_cache::Compiled;
 use super::statement_savepoint::StatementEnding;
 use super::{DatabaseConnection, bind, proposing};
 use crate::config::{ANSWER_MEMORY_MAX, HELD_ROWS_SIZE_MAX};
 use crate::db::RequestFailure;
-use crate::sqlite::{self, SqliteStatement};
 use crate::wire::batch::{self, BatchRequest, BatchStatement};
 use crate::wire::failure;
 use crate::wire::outcome::Receipt;
 use crate::wire::response;
-
-/// The number of compiled batch statements that a connection caches.
-const COMPILED_MAX: usize = 32;
-/// The longest SQL text of a statement that is cached, in bytes.
-const COMPILED_TEXT_MAX: usize = 4 << 10;
-
-/// A compiled statement that is cached for later batches. The cache is searched by SQL text.
-pub(super) struct Compiled {
-    sql: Box<[u8]>,
-    schema_version: u64,
-    statement: SqliteStatement,
-    columns: ResultColumns,
-}
 
 /// The reply to a batch while it is being built.
 pub struct BatchReply<'a> {
@@ -107,23 +94,21 @@ impl DatabaseConnection {
         if expected_changes.is_some() && !self.is_in_transaction() {
             return Err(failure::DEMAND_WITHOUT_TRANSACTION.into());
         }
-        let mut compiled = self.compiled(&sql).await?;
+        let mut compiled = self.compile_only_statement(&sql).await?;
         if params.len() != compiled.statement.parameter_count() as usize {
             return Err(failure::BIND_PARAMETERS.into());
         }
         let outcome = if compiled.statement.column_count() == 0 {
             self.exec_statement(&mut compiled.statement, &mut params, next).await
         } else {
-            bind(&mut compiled.statement, &mut params, &self.resources.defaults)?;
-            let mut query =
-                Query::new(compiled.statement, None, self.budget.clone(), self.resources.defaults);
-            query.columns = compiled.columns;
+            let mut query = self.query_of(compiled, None);
+            self.remember_read(&mut query, &params);
+            bind(&mut query.statement, &mut params, &self.resources.defaults)?;
             let outcome = Box::pin(self.collect(&mut query, next, answer)).await;
-            compiled.statement = query.statement;
-            compiled.columns = query.columns;
+            compiled = Compiled::from(query);
             outcome
         };
-        self.keep(compiled);
+        self.cache.keep(compiled);
         outcome?;
         let counters = self.state().ok_or(failure::NO_DATABASE)?.counters;
         if let Some(expected) = expected_changes.filter(|expected| *expected != counters.rows_affected) {
@@ -161,42 +146,6 @@ impl DatabaseConnection {
         let code = if next.is_empty() { proposing::code_of_query(ending, true) } else { Receipt::PART };
         self.propose(|| code);
         filled.and(ended)
-    }
-
-    /// Takes the statement with this text out of the cache. Compiles the statement if it is not cached or the
-    /// schema has changed.
-    async fn compiled(&mut self, sql: &[u8]) -> Result<Compiled, RequestFailure> {
-        let schema_version = self.database.vfs.schema_version();
-        if let Some(position) = self.compiled.iter().rposition(|compiled| *compiled.sql == *sql) {
-            let compiled = self.compiled.remove(position);
-            if compiled.schema_version == schema_version {
-                return Ok(compiled);
-            }
-        }
-        let (statement, tail_offset) = Box::pin(self.compile_confirmed(sql)).await?;
-        let statement = statement.ok_or(failure::EMPTY_STATEMENT)?;
-        if sqlite::has_statement(&sql[tail_offset..]) {
-            return Err(failure::NONEMPTY_TAIL.into());
-        }
-        // A pragma that takes effect during its compilation must be compiled each time, so it is not cached.
-        let is_kept = sql.len() <= COMPILED_TEXT_MAX && !statement.acts_when_compiled();
-        let sql = if is_kept { sql.into() } else { Box::default() };
-        Ok(Compiled {
-            sql,
-            schema_version,
-            statement: self.acting(statement)?,
-            columns: ResultColumns::default(),
-        })
-    }
-
-    fn keep(&mut self, compiled: Compiled) {
-        if compiled.sql.is_empty() || self.sqlite.is_none() {
-            return;
-        }
-        if self.compiled.len() >= COMPILED_MAX {
-            self.compiled.remove(0);
-        }
-        self.compiled.push(compiled);
     }
 }
 

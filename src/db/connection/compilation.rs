@@ -15,11 +15,13 @@
 //! pragma a second time, with its effect.
 
 use super::DatabaseConnection;
+use super::query::ResultColumns;
+use super::statement_cache::Compiled;
 use super::wait_pragma::WaitPragma;
 use crate::config::LONG_COMPILATION_SIZE;
 use crate::db::RequestFailure;
 use crate::db::fairness::turns::{CompilationPermit, Stopped};
-use crate::sqlite::SqliteStatement;
+use crate::sqlite::{self, SqliteStatement};
 use crate::wire::failure;
 
 /// The expanded size of a statement, in bytes, above which a session moves the other sessions of its thread
@@ -36,6 +38,9 @@ impl DatabaseConnection {
             self.show_committed()?;
         }
         let statement = self.take_statement(id)?;
+        if statement.acts_when_compiled() {
+            self.note_statement(&statement);
+        }
         match self.budget.end_call(|| statement.compile_with_effects()) {
             Ok(acting) => Ok(acting.unwrap_or(statement)),
             Err(error) => {
@@ -45,16 +50,16 @@ impl DatabaseConnection {
         }
     }
 
-    /// Returns the statement to execute for a statement that was compiled without side effects. That is the
-    /// statement itself, unless it is a pragma that takes effect during compilation. Such a pragma is
-    /// compiled again.
-    pub(super) fn acting(&self, statement: SqliteStatement) -> Result<SqliteStatement, RequestFailure> {
-        let acting = if statement.acts_when_compiled() {
-            self.budget.call(|| statement.compile_with_effects())??
-        } else {
-            None
-        };
-        Ok(acting.unwrap_or(statement))
+    /// Compiles a pragma that takes effect during compilation again, with that effect. Does nothing to other
+    /// statements.
+    pub(super) fn let_act(&mut self, statement: &mut SqliteStatement) -> Result<(), RequestFailure> {
+        if statement.acts_when_compiled() {
+            self.note_statement(statement);
+            if let Some(acting) = self.budget.call(|| statement.compile_with_effects())?? {
+                *statement = acting;
+            }
+        }
+        Ok(())
     }
 
     /// Waits for a compilation permit if SQLite may take long to compile the first statement of `sql`.
@@ -62,10 +67,7 @@ impl DatabaseConnection {
     /// A session that holds the write lane does not wait, because other writers would wait with it. If the
     /// statement exceeds [`VERY_LONG_COMPILATION_SIZE`] and no write transaction is open, the session
     /// releases the lane and then waits like any other.
-    pub(super) async fn compilation_permit(
-        &mut self,
-        sql: &[u8],
-    ) -> Result<CompilationPermit, RequestFailure> {
+    async fn compilation_permit(&mut self, sql: &[u8]) -> Result<CompilationPermit, RequestFailure> {
         if self.definitions.0 != self.database.vfs.schema_version() {
             self.show_committed()?;
             self.definitions = self.database.definitions(self.sqlite()?, self.resources.registry.vfs());
@@ -107,42 +109,61 @@ impl DatabaseConnection {
         Ok(())
     }
 
-    /// Waits for a compilation permit if necessary, and compiles the first statement of `sql`. Returns the
-    /// statement and the offset of the remaining text.
+    /// Returns the first statement of `sql` and the offset of the remaining text. Unless the statement is
+    /// cached, waits for a compilation permit if necessary, and compiles it.
     ///
     /// A compilation error may only mean that this node has a stale schema, because another leader has
     /// replaced it. So after an error, this confirms that the committed view is fresh and compiles again.
     /// After a success, the confirmation is left to the execution.
-    pub(super) async fn compile_confirmed(
-        &mut self,
-        sql: &[u8],
-    ) -> Result<(Option<SqliteStatement>, usize), RequestFailure> {
+    pub(super) async fn compile(&mut self, sql: &[u8]) -> Result<(Option<Compiled>, usize), RequestFailure> {
+        if let Some(cached) = self.take_cached(sql) {
+            return Ok(cached);
+        }
         let _place = self.compilation_permit(sql).await?;
-        self.compile_or_confirm(sql).await
-    }
-
-    /// Like [`DatabaseConnection::compile_confirmed`], for a caller that has already waited for its permit.
-    pub(super) async fn compile_or_confirm(
-        &mut self,
-        sql: &[u8],
-    ) -> Result<(Option<SqliteStatement>, usize), RequestFailure> {
         self.show_committed()?;
         let compiled = self.compile_first(sql);
-        let is_refused = |failure: &RequestFailure| *failure == failure::COPY_IS_READ_ONLY.into();
-        if compiled.as_ref().err().is_none_or(is_refused) || self.request.is_confirmed || self.lane.is_some()
-        {
+        let Err(failure) = &compiled else { return compiled };
+        self.note_schema_seen();
+        if *failure == failure::COPY_IS_READ_ONLY.into() || self.request.is_confirmed || self.lane.is_some() {
             return compiled;
         }
         self.confirm_read().await?;
         self.compile_first(sql)
     }
 
+    /// Like [`DatabaseConnection::compile`], for a text that must have exactly one statement, which runs next.
+    pub(super) async fn compile_only_statement(&mut self, sql: &[u8]) -> Result<Compiled, RequestFailure> {
+        let (compiled, tail_offset) = self.compile(sql).await?;
+        let mut compiled = compiled.ok_or(failure::EMPTY_STATEMENT)?;
+        if sqlite::has_statement(&sql[tail_offset..]) {
+            return Err(failure::NONEMPTY_TAIL.into());
+        }
+        self.let_act(&mut compiled.statement)?;
+        Ok(compiled)
+    }
+
+    /// Like [`DatabaseConnection::compile`], for a connection that holds the write lane and so never waits.
+    pub(super) fn compile_at_once(
+        &mut self,
+        sql: &[u8],
+    ) -> Result<(Option<Compiled>, usize), RequestFailure> {
+        self.take_cached(sql).map_or_else(|| self.compile_first(sql), Ok)
+    }
+
+    fn take_cached(&mut self, sql: &[u8]) -> Option<(Option<Compiled>, usize)> {
+        self.check_cache();
+        self.cache.take(sql).map(|(compiled, tail_offset)| (Some(compiled), tail_offset))
+    }
+
+    /// Empties the statement cache if it is outdated.
+    pub(super) fn check_cache(&mut self) {
+        let is_in_transaction = || self.sqlite.as_ref().is_some_and(|sqlite| !sqlite.autocommit());
+        self.cache.check(self.database.vfs.schema_version(), is_in_transaction);
+    }
+
     /// Compiles the first statement of `sql` without side effects, skipping blanks, comments and semicolons.
     /// Returns the statement, or `None` if the text contains none, and the offset of the remaining text.
-    pub(super) fn compile_first(
-        &self,
-        sql: &[u8],
-    ) -> Result<(Option<SqliteStatement>, usize), RequestFailure> {
+    fn compile_first(&mut self, sql: &[u8]) -> Result<(Option<Compiled>, usize), RequestFailure> {
         if WaitPragma::first_in(sql).is_some() {
             // The session handles `PRAGMA dqlite_wait` only if it is alone in its request. Here it is one of
             // several statements, and SQLite would silently ignore it.
@@ -158,7 +179,13 @@ impl DatabaseConnection {
                 Some(statement) if self.is_read_only && !statement.only_reads() => {
                     return Err(self.why_read_only());
                 }
-                Some(statement) => return Ok((Some(statement), tail)),
+                Some(statement) => {
+                    let ticket = self.cache.ticket(sql, tail);
+                    return Ok((
+                        Some(Compiled { statement, columns: ResultColumns::default(), ticket }),
+                        tail,
+                    ));
+                }
                 None if tail == offset || tail >= sql.len() => return Ok((None, sql.len())),
                 None => offset = tail,
             }

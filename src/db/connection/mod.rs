@@ -35,6 +35,8 @@
 //! | module | job |
 //! |---|---|
 //! | `compilation` | compiles statements, and limits the number of slow compilations |
+//! | `statement_cache` | keeps the compiled statements of texts that repeat |
+//! | `first_reads` | lets a transaction that has read write after other clients' commits |
 //! | `waiting` | waits for the write lane and for earlier commits |
 //! | `proposing` | sends completed transactions to Raft |
 //! | `query` | encodes the rows of a query |
@@ -52,8 +54,10 @@
 //! [write lane]: ../../../docs/internals/glossary.md#write-lane
 
 use super::blockers::WriteTransaction;
+use super::connection::first_reads::FirstReads;
 use super::connection::progress::{RequestProgress, RequestStage, RequestText};
 use super::connection::query::{Query, ResultColumns};
+use super::connection::statement_cache::{CacheTicket, Compiled, StatementCache, is_end};
 use super::connection::statement_savepoint::{StatementEnding, StatementSavepoint};
 use super::connection::totals::{Totals, WriteLockTime};
 use super::connection::wait_pragma::{PLACEHOLDER_SQL, WaitPragma};
@@ -80,6 +84,7 @@ use tokio::sync::oneshot;
 
 pub mod batch;
 mod compilation;
+mod first_reads;
 mod follower_reads;
 pub mod progress;
 mod proposing;
@@ -87,6 +92,7 @@ pub mod query;
 mod safeguards;
 mod shape;
 mod state;
+pub mod statement_cache;
 mod statement_savepoint;
 pub mod timeouts;
 pub mod totals;
@@ -177,6 +183,8 @@ struct PreparedText {
     wait: Option<WaitPragma>,
     /// The result columns of the statement's last execution as a query.
     columns: ResultColumns,
+    /// Set if the statement may go into the cache when the client frees it.
+    ticket: Option<CacheTicket>,
 }
 
 /// The connection of one SQL client to a database. Its parts must be closed in a certain order, which its
@@ -184,8 +192,9 @@ struct PreparedText {
 pub struct DatabaseConnection {
     statements: Vec<Option<SqliteStatement>>,
     texts: Vec<PreparedText>,
-    /// Compiled statements of earlier batches, with the most recently used statement last.
-    compiled: Vec<batch::Compiled>,
+    cache: StatementCache,
+    /// Set while the open transaction has only read, and could be repeated.
+    first_reads: Option<FirstReads>,
     sqlite: Option<VfsConnection>,
     lane: Option<LaneGuard>,
     /// When the connection last took the write lane.
@@ -260,7 +269,8 @@ impl DatabaseConnection {
         let mut connection = DatabaseConnection {
             statements: Vec::new(),
             texts: Vec::new(),
-            compiled: Vec::new(),
+            cache: StatementCache::new(resources.cache_room.clone()),
+            first_reads: None,
             sqlite: None,
             lane: None,
             lane_since: Instant::now(),
@@ -303,12 +313,14 @@ impl DatabaseConnection {
     /// Sets the rights of the client. A new connection has those of [`Access::ReadWrite`].
     pub fn set_access(&mut self, access: Access) -> Result<(), RequestFailure> {
         self.is_read_only = access < Access::ReadWrite || self.local.is_some();
+        self.cache.clear();
         Ok(self.sqlite()?.set_may_write_schema(access == Access::Admin)?)
     }
 
     /// Replaces the status table that has the same name as `table`, for this connection only. Sessions use
     /// this to hide rows and columns that their client has no right to see.
-    pub fn replace_table(&self, table: &Arc<sqlite::VirtualTable>) -> Result<(), RequestFailure> {
+    pub fn replace_table(&mut self, table: &Arc<sqlite::VirtualTable>) -> Result<(), RequestFailure> {
+        self.cache.clear();
         Ok(self.sqlite()?.add_table(table)?)
     }
 
@@ -377,17 +389,16 @@ impl DatabaseConnection {
         if self.local.is_none() {
             self.confirm_read().await?;
         }
-        let place = self.compilation_permit(sql).await?;
+        self.note_schema_seen();
         let schema_version = self.database.vfs.schema_version();
         let wait = WaitPragma::first_in(sql).transpose()?;
-        let (statement, tail_offset) =
-            self.compile_or_confirm(if wait.is_some() { PLACEHOLDER_SQL } else { sql }).await?;
+        let (compiled, tail_offset) =
+            self.compile(if wait.is_some() { PLACEHOLDER_SQL } else { sql }).await?;
         let (wait, tail_offset) = match wait {
             Some((wait, tail)) => (Some(wait), tail),
             None => (None, tail_offset),
         };
-        drop(place);
-        let statement = statement.ok_or(failure::EMPTY_STATEMENT)?;
+        let Compiled { statement, columns, ticket } = compiled.ok_or(failure::EMPTY_STATEMENT)?;
         if sqlite::has_statement(&sql[tail_offset..]) {
             if !allow_tail {
                 return Err(failure::NONEMPTY_TAIL.into());
@@ -404,14 +415,15 @@ impl DatabaseConnection {
             }
         };
         self.statements[id] = Some(statement);
-        self.texts[id] =
-            PreparedText { totals: Some(totals), schema_version, wait, columns: ResultColumns::default() };
+        self.texts[id] = PreparedText { totals: Some(totals), schema_version, wait, columns, ticket };
         Ok(PrepareReply { id: id as u32, parameters, tail_offset })
     }
 
     /// Executes FINALIZE: frees the prepared statement with this id.
     pub fn finalize(&mut self, id: u32) -> Result<(), RequestFailure> {
-        self.take_statement(id)?;
+        let statement = self.take_statement(id)?;
+        let PreparedText { columns, ticket, .. } = std::mem::take(&mut self.texts[id as usize]);
+        self.cache.keep(Compiled { statement, columns, ticket });
         Ok(())
     }
 
@@ -447,19 +459,18 @@ impl DatabaseConnection {
         from_begin: &mut Option<&'a [u8]>,
     ) -> Result<(), RequestFailure> {
         loop {
-            let (statement, tail_offset) = self.compile_confirmed(sql).await?;
-            match statement {
-                Some(statement) => {
-                    let mut statement = self.acting(statement)?;
-                    if !self.is_in_transaction() {
-                        *from_begin = Some(sql);
-                    }
-                    self.exec_statement(&mut statement, &mut params, &sql[tail_offset..]).await?;
-                }
-                None => return Ok(()),
+            let (Some(mut compiled), tail_offset) = self.compile(sql).await? else { return Ok(()) };
+            self.let_act(&mut compiled.statement)?;
+            if !self.is_in_transaction() {
+                *from_begin = Some(sql);
             }
             sql = &sql[tail_offset..];
-            if self.budget.is_spent() && !sql.is_empty() {
+            self.exec_statement(&mut compiled.statement, &mut params, sql).await?;
+            self.cache.keep(compiled);
+            if is_end(sql) {
+                return Ok(());
+            }
+            if self.budget.is_spent() {
                 self.pause().await?;
             }
         }
@@ -500,9 +511,8 @@ impl DatabaseConnection {
         self.begin_prepared(id);
         self.wait_to_compile_again(id).await?;
         let statement = self.take_to_run(id)?;
-        let mut query =
-            Query::new(statement, Some(id as usize), self.budget.clone(), self.resources.defaults);
-        query.columns = std::mem::take(&mut self.texts[id as usize].columns);
+        let columns = std::mem::take(&mut self.texts[id as usize].columns);
+        let query = self.query_of(Compiled { statement, columns, ticket: None }, Some(id as usize));
         self.begin_query(query, params).await
     }
 
@@ -510,13 +520,12 @@ impl DatabaseConnection {
     /// must contain exactly one statement.
     pub async fn query_sql(&mut self, sql: &[u8], params: WireParams) -> Result<Query, RequestFailure> {
         self.begin_request(RequestText::Sql(sql));
-        let (statement, tail_offset) = self.compile_confirmed(sql).await?;
-        let statement = statement.ok_or(failure::EMPTY_STATEMENT)?;
-        if sqlite::has_statement(&sql[tail_offset..]) {
-            return Err(failure::NONEMPTY_TAIL.into());
-        }
-        let query = Query::new(self.acting(statement)?, None, self.budget.clone(), self.resources.defaults);
-        self.begin_query(query, params).await
+        let compiled = self.compile_only_statement(sql).await?;
+        self.begin_query(self.query_of(compiled, None), params).await
+    }
+
+    fn query_of(&self, compiled: Compiled, slot: Option<usize>) -> Query {
+        Query::new(compiled, slot, self.budget.clone(), self.resources.defaults)
     }
 
     async fn begin_query(
@@ -524,6 +533,7 @@ impl DatabaseConnection {
         mut query: Query,
         mut params: WireParams,
     ) -> Result<Query, RequestFailure> {
+        self.remember_read(&mut query, &params);
         let bound = bind(&mut query.statement, &mut params, &self.resources.defaults).and_then(|()| {
             match params.len() {
                 0 => Ok(()),
@@ -581,6 +591,8 @@ impl DatabaseConnection {
         if let Some(slot) = query.slot {
             self.put_back(slot, query.statement);
             self.texts[slot].columns = query.columns;
+        } else {
+            self.cache.keep(query.into());
         }
         self.propose(|| proposing::code_of_query(ending, has_columns));
         self.leave().await?;
@@ -599,6 +611,7 @@ impl DatabaseConnection {
         let ending = if has_failed { StatementEnding::Failed } else { ending };
         query.statement.clear_bindings();
         self.progress.count_rows(query.rows);
+        self.add_first_read(query);
         let ended = match query.undo_point.take() {
             Some(undo_point) => self.end_undo_point(undo_point, ending),
             None => Ok(()),
@@ -751,13 +764,9 @@ impl DatabaseConnection {
         let database = self.database.clone();
         let lane = self.wait_for_lane().await?;
         let base = database.proposed();
-        let upgrade = self.sqlite()?.transaction_state() == SqliteTransactionState::Read;
-        // A transaction that has already read the committed view cannot change its view. It may write only
-        // when both views are equal, that is, when all earlier transactions are published.
-        let may_write = || !database.has_backlog() && (!upgrade || database.published() == base);
-        if !may_write() {
+        if database.has_backlog() {
             // Boxing keeps the timer of this rare wait from enlarging the future of every statement.
-            Box::pin(self.wait_for_commits(&lane, may_write)).await?;
+            Box::pin(self.wait_for_backlog(&lane)).await?;
         }
         self.sqlite()?.set_size_limit(self.resources.registry.size_limit_pages(&database.name)?);
         // Together, these two checks ensure that a connection's transactions are accepted only during the
@@ -773,14 +782,23 @@ impl DatabaseConnection {
         self.progress.enter(RequestStage::Execution);
         self.budget.restart();
         self.budget.set_urgent(true);
-        if upgrade {
+        self.conditions.base = Some(base);
+        self.conditions.unconfirmed = !self.request.is_confirmed && !self.resources.leadership.has_lease();
+        if self.sqlite()?.transaction_state() == SqliteTransactionState::Read {
+            // If the transaction stays behind the newest state, SQLite refuses its write.
+            self.catch_up_with_writers()?;
             self.sqlite()?.grant_permit();
         } else {
             self.sqlite()?.set_view(View::Speculative)?;
         }
-        self.conditions.base = Some(base);
-        self.conditions.unconfirmed = !self.request.is_confirmed && !self.resources.leadership.has_lease();
         Ok(())
+    }
+
+    /// Must be called before a statement takes effect.
+    fn note_statement(&mut self, statement: &SqliteStatement) {
+        self.check_cache();
+        self.cache.note_statement(statement.class());
+        self.note_in_first_reads(statement);
     }
 
     /// Prepares a statement that reads the committed view. For a linearizable read, that view must contain
@@ -885,7 +903,7 @@ impl DatabaseConnection {
     /// request of the client fails.
     fn close_sqlite(&mut self) {
         self.statements.clear();
-        self.compiled.clear();
+        self.cache.clear();
         self.sqlite = None;
     }
 

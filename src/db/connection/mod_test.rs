@@ -355,6 +355,51 @@ fn an_error_on_a_base_that_is_dropped_is_not_what_the_client_is_told() {
 }
 
 #[test]
+fn the_first_write_after_a_read_is_answered_once_the_state_that_it_has_met_is_committed() {
+    for (read, is_same) in [(TABLES, true), (COUNT, false)] {
+        for is_committed in [true, false] {
+            let mut leader = Leader::with_table();
+            let (mut reader, mut other) = (leader.session(), leader.session());
+            assert!(poll(pin!(exec(&mut reader, "BEGIN"))).is_ready());
+            assert!(poll(pin!(rows(&mut reader, read))).is_ready());
+            assert!(poll(pin!(exec(&mut other, "INSERT INTO t VALUES (1)"))).is_pending());
+            let mut written = pin!(exec(&mut reader, "INSERT INTO t VALUES (2)"));
+            assert!(poll(written.as_mut()).is_pending());
+            assert_eq!(leader.database().lane.has_writer(), is_same, "a refusal frees the lane at once");
+            let expected = if is_committed {
+                leader.commit();
+                (!is_same).then_some(crate::wire::result_code::BUSY_SNAPSHOT)
+            } else {
+                leader.database().void_speculation();
+                Some(failure::CODE_NOT_LEADER)
+            };
+            assert_eq!(
+                poll(written).map(|reply| reply.err().map(|failure| failure.code)),
+                Poll::Ready(expected)
+            );
+        }
+    }
+}
+
+#[test]
+fn a_text_that_repeats_is_cached_however_it_is_sent() {
+    let leader = Leader::with_table();
+    let mut session = leader.session();
+    for _ in 0..2 {
+        assert!(poll(pin!(exec(&mut session, "BEGIN; COMMIT"))).is_ready());
+        assert!(poll(pin!(rows(&mut session, COUNT))).is_ready());
+        let Poll::Ready(Ok(prepared)) = poll(pin!(session.prepare(b"SELECT 1 WHERE 0", false))) else {
+            panic!()
+        };
+        assert!(poll(pin!(session.exec(prepared.id, WireParams::none()))).is_ready());
+        session.finalize(prepared.id).unwrap();
+    }
+    for sql in ["BEGIN; ROLLBACK", " COMMIT", COUNT, "SELECT 1 WHERE 0"] {
+        assert!(session.cache.take(sql.as_bytes()).is_some(), "{sql}");
+    }
+}
+
+#[test]
 fn an_error_is_told_once_its_base_is_committed() {
     let mut leader = Leader::with_table();
     let mut first = leader.session();

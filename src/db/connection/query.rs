@@ -13,6 +13,8 @@
 //!
 //! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
+use super::first_reads::RememberedRead;
+use super::statement_cache::{CacheTicket, Compiled};
 use super::statement_savepoint::StatementSavepoint;
 use crate::config::{ANSWER_MEMORY_MAX, COLUMN_NAMES_SIZE_MAX, ROWS_CHUNK_SIZE};
 use crate::db::RequestFailure;
@@ -135,6 +137,9 @@ pub struct Query {
     /// For a prepared statement, the slot of the connection to which the statement is returned when the query
     /// ends.
     pub slot: Option<usize>,
+    ticket: Option<CacheTicket>,
+    /// Set if the connection wants to know the reply, to repeat the query later.
+    pub(super) remembered: Option<RememberedRead>,
     /// Whether the statement may write, so that the response must wait for the commit.
     pub writes: bool,
     /// Whether the client has asked for exact values, without the lossy conversions of C dqlite's protocol.
@@ -154,10 +159,16 @@ pub struct Query {
     budget: Arc<Budget>,
 }
 
+impl From<Query> for Compiled {
+    fn from(Query { statement, columns, ticket, .. }: Query) -> Compiled {
+        Compiled { statement, columns, ticket }
+    }
+}
+
 impl Query {
     /// Creates a query. The statement's parameters must be bound before the first call of [`Query::fill`].
-    pub fn new(
-        statement: SqliteStatement,
+    pub(super) fn new(
+        Compiled { statement, columns, ticket }: Compiled,
         slot: Option<usize>,
         budget: Arc<Budget>,
         defaults: Defaults,
@@ -166,11 +177,13 @@ impl Query {
         Query {
             statement,
             slot,
+            ticket,
+            remembered: None,
             writes,
             is_exact: false,
             defaults,
             undo_point: None,
-            columns: ResultColumns::default(),
+            columns,
             rows: 0,
             stepped: None,
             budget,
@@ -188,7 +201,13 @@ impl Query {
     /// `fits` accepts its size.
     pub fn fill(&mut self, out: &mut BytesMut, fits: &mut Fits<'_>) -> Fill {
         let budget = self.budget.clone();
-        budget.call(|| self.fill_chunk(out, fits)).unwrap_or_else(|refused| Fill::Failed(refused.into()))
+        let begin = out.len();
+        let fill = budget.call(|| self.fill_chunk(out, fits));
+        let fill = fill.unwrap_or_else(|refused| Fill::Failed(refused.into()));
+        if let Some(read) = self.remembered.take() {
+            self.remembered = read.with_reply(&out[begin..], &fill, self.is_exact);
+        }
+        fill
     }
 
     fn fill_chunk(&mut self, out: &mut BytesMut, fits: &mut Fits<'_>) -> Fill {

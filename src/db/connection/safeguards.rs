@@ -21,6 +21,7 @@ impl DatabaseConnection {
     /// Must be called after [`DatabaseConnection::enter`], and before the first step of every statement.
     #[inline]
     pub(super) fn begin_statement(&mut self, statement: &SqliteStatement) -> Result<(), RequestFailure> {
+        self.note_statement(statement);
         if std::mem::take(&mut self.accepts_rollback) {
             self.begin_for_rollback(statement)?;
         }

@@ -7,7 +7,7 @@
 //! row id back, and this module sets that id on the new connection.
 //!
 //! The node also limits the memory that its clients use. For that purpose, this module estimates the memory
-//! of a connection, and shrinks the connection's page caches when memory is short.
+//! of a connection, and shrinks the connection's caches when memory is short.
 
 use super::DatabaseConnection;
 use crate::db::RequestFailure;
@@ -24,8 +24,10 @@ impl DatabaseConnection {
         Some(ConnectionState { counters, is_in_transaction: !sqlite.autocommit() })
     }
 
-    /// Frees the pages in SQLite's caches that can be read again when they are needed.
-    pub fn shrink_caches(&self) {
+    /// Frees the cached statements, and the pages in SQLite's caches that can be read again when they are
+    /// needed.
+    pub fn shrink_caches(&mut self) {
+        self.cache.clear();
         if let Some(sqlite) = &self.sqlite {
             sqlite.shrink_caches();
         }

@@ -2,13 +2,8 @@
 //!
 //! A write first waits for the database's *[write lane]*, the FIFO lock that admits one writer at a time. The
 //! previous writer releases the lane before Raft has committed its transaction, and the next writer normally
-//! executes on top of those uncommitted changes. In two cases, the next writer must also wait for Raft to
-//! commit them:
-//!
-//! * The uncommitted transactions have reached a limit on their number or size.
-//! * The writer's own transaction began with a read. That read saw only committed data, and a transaction
-//!   cannot switch halfway to the state with the uncommitted changes. So it must wait until both states are
-//!   the same.
+//! executes on top of those uncommitted changes. But if the uncommitted transactions have reached a limit on
+//! their number or size, the next writer must also wait for Raft to commit some of them.
 //!
 //! A bare "database is locked" would not tell the user what to fix. So a wait that times out fails with
 //! `SQLITE_BUSY` and a message that names the obstacle, such as another client's open transaction.
@@ -97,17 +92,12 @@ impl DatabaseConnection {
         Ok(entered.lane)
     }
 
-    /// Waits, while holding the write lane, until `is_enough` returns true. `is_enough` is checked again
-    /// after each commit of an earlier transaction.
-    pub(super) async fn wait_for_commits(
-        &mut self,
-        lane: &LaneGuard,
-        is_enough: impl Fn() -> bool,
-    ) -> Result<(), RequestFailure> {
+    /// Waits, while holding the write lane, until the uncommitted transactions are below their limits.
+    pub(super) async fn wait_for_backlog(&mut self, lane: &LaneGuard) -> Result<(), RequestFailure> {
         self.resources.group.end();
         loop {
             let before = self.database.published();
-            if is_enough() {
+            if !self.database.has_backlog() {
                 return Ok(());
             }
             let commit = self.database.wait_published(self.void_count, |published| published != before);

@@ -54,6 +54,11 @@ pub trait WatchedClient: Send + Sync {
     /// Whether the client has sent bytes that the session has not read yet, or has closed the connection.
     fn has_input(&self) -> bool;
 
+    /// Returns the shortest time between two requests so far, which is about the client's round trip.
+    fn round_trip(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Asks the session to close soon. Used when the client has abandoned this connection, or its fencing
     /// token is no longer valid.
     fn dismiss(&self) {}

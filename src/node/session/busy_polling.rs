@@ -109,10 +109,12 @@ impl BusyPolling {
         self.is_alone
     }
 
-    /// Records the arrival of a request. Must be called for every request.
-    pub fn note_request(&mut self, now: Instant) {
-        let Some(last) = self.last_request.replace(now) else { return };
-        self.times_us.push(u32::try_from(now.duration_since(last).as_micros()).unwrap_or(u32::MAX));
+    /// Records the arrival of a request. Must be called for every request. Returns the time since the
+    /// previous one, in microseconds.
+    pub fn note_request(&mut self, now: Instant) -> Option<u32> {
+        let last = self.last_request.replace(now)?;
+        let interval_us = u32::try_from(now.duration_since(last).as_micros()).unwrap_or(u32::MAX);
+        self.times_us.push(interval_us);
         if self.times_us.len() == WINDOW {
             let (_, median_us, _) = self.times_us.select_nth_unstable(WINDOW / 2);
             let median_us = u64::from(*median_us);
@@ -120,6 +122,7 @@ impl BusyPolling {
             self.is_alone = self.ends_alone();
             self.end_window(median_us);
         }
+        Some(interval_us)
     }
 
     /// Adds the completed window to the node's counter. Returns true if no other session has completed a

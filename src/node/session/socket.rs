@@ -164,6 +164,8 @@ pub struct ConnectedClient {
     /// Number of chunks of responses that the socket has accepted, which shows whether sending makes
     /// progress.
     pieces_sent: AtomicU64,
+    /// Shortest time between two requests, in microseconds.
+    round_trip_us: AtomicU64,
     /// Whether another task has asked to close this connection with [`WatchedClient::dismiss`], for example
     /// because the client has abandoned it or its rights have changed.
     is_dismissed: AtomicBool,
@@ -284,6 +286,7 @@ impl ConnectedClient {
             input: Mutex::default(),
             urgent: AtomicBool::new(false),
             pieces_sent: AtomicU64::new(0),
+            round_trip_us: AtomicU64::new(u64::MAX),
             is_dismissed: AtomicBool::new(false),
             dismissal: Notify::new(),
         }
@@ -292,6 +295,14 @@ impl ConnectedClient {
     /// Replaces the client's access rights.
     pub fn with_grant(self, grant: ConnectionGrant) -> ConnectedClient {
         ConnectedClient { grant, ..self }
+    }
+
+    /// Records the time between two requests, for [`WatchedClient::round_trip`]. The kernel's own estimate
+    /// would not do, because LXD and Juju pass their connections on through a local socket.
+    pub fn note_interval(&self, interval_us: u32) {
+        if u64::from(interval_us) < self.round_trip_us.load(Ordering::Relaxed) {
+            self.round_trip_us.store(interval_us.into(), Ordering::Relaxed);
+        }
     }
 
     /// Reads the first word of the connection, which contains the protocol version.
@@ -570,6 +581,10 @@ impl WatchedClient for ConnectedClient {
         } else {
             ClientState::Waiting
         }
+    }
+
+    fn round_trip(&self) -> Duration {
+        Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
     }
 
     fn dismiss(&self) {

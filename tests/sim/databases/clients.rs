@@ -6,7 +6,7 @@ use super::server::Owner;
 use super::tasks::Woken;
 use super::{Event, World, WriteOutcome, trace};
 use bytes::{Bytes, BytesMut};
-use dqlite::internals::db::{BatchReply, ClientState, DatabaseConnection, RequestFailure};
+use dqlite::internals::db::{BatchReply, ClientState, DatabaseConnection, Fill, RequestFailure};
 use dqlite::internals::raft::{Index, Term};
 use dqlite::internals::wire::batch::{BatchRequest, BatchStatement};
 use dqlite::internals::wire::failure;
@@ -20,6 +20,8 @@ use std::task::{Context, Poll, Waker};
 
 /// Number of keys that clients try to insert, each of which only one client may have.
 const KEYS: u64 = 200;
+/// Number of classes of the rows that transactions count before they insert one. The class is the row's `note`.
+const CLASSES: u64 = 2;
 const PREPARED: &[u8] = b"INSERT INTO log VALUES (?1, ?2, ?3, zeroblob(50))";
 
 #[derive(Default)]
@@ -69,12 +71,21 @@ struct Transaction {
     committing: bool,
     /// State that the transaction read before it wrote.
     seen: Option<Observation>,
+    /// The class of values of which the transaction reads the number before it inserts one, and that number.
+    class: u64,
+    counted: Option<i64>,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Action {
-    Begin { immediate: bool },
+    Begin {
+        immediate: bool,
+    },
     Look,
+    /// Reads how many rows of `log` are in the transaction's class.
+    Count,
+    /// Inserts a row of that class.
+    InsertCounted,
     Insert,
     Commit,
     Rollback,
@@ -99,6 +110,7 @@ enum Work {
 enum Reply {
     Done,
     Saw(Observation),
+    Counted(i64),
     Prepared(u32),
 }
 
@@ -107,6 +119,8 @@ enum Call {
     Exec(String),
     /// Statement that returns rows, and whether its first row must be checked.
     Query(String, bool),
+    /// Query for one integer, whose reply is encoded as for a real client.
+    Count(String),
     /// Statement that writes and returns a row that cannot be sent.
     Undone(String),
     /// Transaction in one request, whose statement demands so many changed rows.
@@ -119,6 +133,7 @@ async fn run(mut connection: DatabaseConnection, call: Call) -> Ended {
     let answer = match call {
         Call::Exec(sql) => connection.exec_sql(sql.into(), WireParams::none()).await.map(|_| Reply::Done),
         Call::Query(sql, look) => query(&mut connection, sql.as_bytes(), look).await,
+        Call::Count(sql) => count(&mut connection, sql.as_bytes()).await,
         Call::Undone(sql) => undo(&mut connection, sql.as_bytes()).await,
         Call::Batch(sql, changes) => batch(&mut connection, sql, changes).await,
         Call::Prepare => connection.prepare(PREPARED, false).await.map(|p| Reply::Prepared(p.id)),
@@ -165,6 +180,19 @@ async fn query(connection: &mut DatabaseConnection, sql: &[u8], look: bool) -> R
     }
 }
 
+async fn count(connection: &mut DatabaseConnection, sql: &[u8]) -> Result<Reply, RequestFailure> {
+    let mut query = connection.query_sql(sql, WireParams::none()).await?;
+    let mut frame = BytesMut::new();
+    let fill = query.fill(&mut frame, &mut |_| true);
+    connection.end_query(query).await?;
+    if let Fill::Failed(failure) = fill {
+        return Err(connection.explain(failure));
+    }
+    // The frame ends with the value and a marker.
+    let (words, _) = frame.as_chunks();
+    Ok(Reply::Counted(i64::from_le_bytes(words[words.len() - 2])))
+}
+
 /// Executes a query like the gateway if its row is too large for a response.
 async fn undo(connection: &mut DatabaseConnection, sql: &[u8]) -> Result<Reply, RequestFailure> {
     let mut query = connection.query_sql(sql, WireParams::none()).await?;
@@ -172,6 +200,10 @@ async fn undo(connection: &mut DatabaseConnection, sql: &[u8]) -> Result<Reply, 
     connection.undo_query(query).await?;
     stepped.map_err(|error| connection.explain(error.into()))?;
     Err(failure::ROW_TOO_LARGE.into())
+}
+
+fn count_sql(class: u64, condition: &str) -> String {
+    format!("SELECT count(*) FROM log WHERE note = {class} AND {condition}")
 }
 
 impl World {
@@ -263,13 +295,23 @@ impl World {
         if self.random.permille(self.settings.interactive) && !self.recovering {
             let immediate = self.random.permille(600);
             let mut left = vec![Action::Begin { immediate }];
+            if !immediate && self.random.permille(600) {
+                left.extend([Action::Count, Action::InsertCounted]);
+            }
             for _ in 0..self.random.between(0, 3) {
                 left.push(self.random.one_of(&[Action::Look, Action::Insert, Action::Insert]));
             }
             left.push(if self.random.permille(800) { Action::Commit } else { Action::Rollback });
             let first = left.remove(0);
-            self.clients[number].transaction =
-                Some(Transaction { left, values: Vec::new(), committing: false, seen: None });
+            let class = self.random.between(1, CLASSES);
+            self.clients[number].transaction = Some(Transaction {
+                left,
+                values: Vec::new(),
+                committing: false,
+                seen: None,
+                class,
+                counted: None,
+            });
             return Work::InTransaction(first);
         }
         match self.random.between(0, if self.recovering { 49 } else { 99 }) {
@@ -293,7 +335,8 @@ impl World {
         format!("INSERT INTO log VALUES ({value}, {debtor}, {creditor}, zeroblob({note}))")
     }
 
-    fn call(&mut self, home: Home, work: &Work) -> Call {
+    fn call(&mut self, number: usize, home: Home, work: &Work) -> Call {
+        let class = self.clients[number].transaction.as_ref().map_or(0, |transaction| transaction.class);
         match work {
             Work::Insert(values) => {
                 let statements: Vec<String> = values.iter().map(|value| self.insert_sql(*value)).collect();
@@ -341,6 +384,12 @@ impl World {
                 self.write_outcomes[home.database].insert(value, WriteOutcome::Unknown);
                 Call::Exec(self.insert_sql(value))
             }
+            Work::InTransaction(Action::Count) => Call::Count(count_sql(class, "1")),
+            Work::InTransaction(Action::InsertCounted) => {
+                let value = self.number();
+                self.write_outcomes[home.database].insert(value, WriteOutcome::Unknown);
+                Call::Exec(format!("INSERT INTO log VALUES ({value}, 1, 2, {class})"))
+            }
             Work::InTransaction(Action::Begin { immediate: true }) => Call::Exec("BEGIN IMMEDIATE".into()),
             Work::InTransaction(Action::Begin { immediate: false }) => {
                 Call::Exec(match self.random.permille(300) {
@@ -357,7 +406,7 @@ impl World {
     fn request(&mut self, number: usize, work: Work) {
         let Some(home) = self.clients[number].home else { return };
         let value = self.next_number + 1;
-        let call = self.call(home, &work);
+        let call = self.call(number, home, &work);
         if let Work::Insert(values) = &work {
             self.write_outcomes[home.database]
                 .extend(values.iter().map(|value| (*value, WriteOutcome::Unknown)));
@@ -366,7 +415,7 @@ impl World {
             (&work, &mut self.clients[number].transaction)
         {
             transaction.committing = matches!(action, Action::Commit);
-            if matches!(action, Action::Insert) {
+            if matches!(action, Action::Insert | Action::InsertCounted) {
                 transaction.values.push(value);
             }
         }
@@ -459,7 +508,9 @@ impl World {
         }
         match (&running.work, reply) {
             (Work::Insert(values), _) => self.decide(home.database, values, WriteOutcome::Acknowledged),
+            (Work::InTransaction(Action::Count), Reply::Counted(count)) => self.check_count(number, count),
             (Work::InTransaction(Action::Commit), _) => {
+                self.check_place_of_count(number, home.database);
                 let values = self.clients[number].transaction.as_ref().map(|t| t.values.clone());
                 self.decide(home.database, &values.unwrap_or_default(), WriteOutcome::Acknowledged);
             }
@@ -515,6 +566,30 @@ impl World {
         }
     }
 
+    /// Checks that a transaction reads the same number before and after the refusal of its write.
+    fn check_count(&mut self, number: usize, count: i64) {
+        let Some(transaction) = &mut self.clients[number].transaction else { return };
+        let first = *transaction.counted.get_or_insert(count);
+        if first != count {
+            self.fail(format!("a transaction counted {first} rows, and {count} after its write was refused"));
+        }
+    }
+
+    /// Checks that a committed transaction has counted exactly the rows that were committed before its own.
+    fn check_place_of_count(&mut self, number: usize, database: usize) {
+        let Some(Transaction { class, counted: Some(counted), values, .. }) =
+            &self.clients[number].transaction
+        else {
+            return;
+        };
+        let is_earlier = format!("rowid < (SELECT rowid FROM log WHERE value = {})", values[0]);
+        let earlier = self.reference.column(database, &count_sql(*class, &is_earlier));
+        if earlier != [*counted] {
+            self.fail(format!("a transaction counted {counted} rows, and was committed after {earlier:?}"));
+        }
+        self.count("write after a read committed");
+    }
+
     /// Checks that an answer about a key is based on a committed state.
     fn check_claimed(&mut self, database: usize, key: u64) {
         let sql = format!("SELECT count(*) FROM claims WHERE key = {key}");
@@ -553,6 +628,12 @@ impl World {
                 // COMMIT was sent, and the session ends.
                 self.clients[number].transaction = None;
                 self.abandon(number);
+            }
+            Work::InTransaction(Action::InsertCounted) if *code == BUSY_SNAPSHOT => {
+                self.count("write after a read refused");
+                if let Some(transaction) = &mut self.clients[number].transaction {
+                    transaction.left = vec![Action::Count, Action::Rollback];
+                }
             }
             Work::InTransaction(_) => self.abandon(number),
             _ => {}

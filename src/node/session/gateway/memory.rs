@@ -83,7 +83,7 @@ impl GatewaySession {
     pub(super) fn free_memory(&mut self, order: MemoryCommand) {
         match order {
             MemoryCommand::ShrinkCaches => {
-                if let Some(connection) = &self.databases.sql {
+                if let Some(connection) = &mut self.databases.sql {
                     connection.shrink_caches();
                 }
             }

@@ -305,7 +305,9 @@ impl GatewaySession {
             None => self.next_frame().await?,
         };
         let now = Instant::now();
-        self.polling.note_request(now);
+        if let Some(interval_us) = self.polling.note_request(now) {
+            self.client.note_interval(interval_us);
+        }
         self.activity.begin_request(now);
         self.count_request(header);
         let is_discarded = (body.len() as u64) < header.body_size();

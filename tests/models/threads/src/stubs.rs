@@ -118,6 +118,10 @@ impl ClientWatch {
     pub fn has_input(&self) -> bool {
         false
     }
+
+    pub fn round_trip(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 pub mod failure {
