@@ -15,8 +15,10 @@ pub const POOL_SIZE: usize = 16;
 /// Maximum number of prepared statements that are cached for each connection.
 pub const CACHED_STATEMENTS_MAX: usize = 64;
 /// Maximum length of the SQL text of a cached statement, in bytes. Longer statements are prepared again for
-/// each use.
-pub const CACHED_TEXT_MAX: usize = 16 << 10;
+/// each use. An INSERT with 2,000 long column names fits, which takes SQLite milliseconds to compile.
+pub const CACHED_TEXT_MAX: usize = 256 << 10;
+/// Maximum total length of the SQL texts that are cached for each connection, in bytes.
+pub const CACHED_TEXTS_SIZE_MAX: usize = 1 << 20;
 /// Maximum size of a result that the client collects in memory, in bytes. Larger results must be read as a
 /// stream.
 pub const COLLECTED_SIZE_MAX: usize = 1 << 30;

@@ -124,8 +124,8 @@ struct HandleState {
 struct HeldSnapshot {
     revision: Revision,
     lock: TransactionLock,
-    /// The database's count of dropped states. If it changes, the schema of `revision` must not be read again,
-    /// because the connection would take it for a schema of the present history.
+    /// The database's count of dropped states. If it changes, the schema of `revision` must not be read
+    /// again, because the connection would take it for a schema of the present history.
     invalidations: u64,
 }
 

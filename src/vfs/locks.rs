@@ -97,8 +97,8 @@ impl Locks {
         TransactionLock::Reader(revision.id, since)
     }
 
-    /// Acquires a second lock that shares the fate of the reader's `lock`. Returns `None` if that lock has been
-    /// revoked.
+    /// Acquires a second lock that shares the fate of the reader's `lock`. Returns `None` if that lock has
+    /// been revoked.
     pub(super) fn duplicate(&mut self, lock: TransactionLock) -> Option<TransactionLock> {
         let TransactionLock::Reader(id, generation) = lock else { return None };
         self.readers.get_mut(&id).filter(|readers| readers.since <= generation)?.count += 1;

@@ -412,8 +412,8 @@ impl VfsConnection {
     }
 
     /// If the open read transaction is behind the newest speculative state, keeps its snapshot beyond its end
-    /// and returns true. Until [`VfsConnection::release_held_snapshot`], this connection's transactions in the
-    /// committed view get that snapshot.
+    /// and returns true. Until [`VfsConnection::release_held_snapshot`], this connection's transactions in
+    /// the committed view get that snapshot.
     pub fn hold_outdated_snapshot(&self) -> bool {
         let _guard = self.sqlite.enter();
         self.handle.hold_outdated_snapshot()

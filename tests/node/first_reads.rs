@@ -72,11 +72,7 @@ fn a_transaction_goes_on_exactly_if_its_replies_stay_the_same() {
 
 #[test]
 fn a_transaction_that_has_done_more_than_small_reads_is_refused() {
-    let count = |limit| {
-        format!(
-            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {limit}) SELECT max(i) FROM n"
-        )
-    };
+    let count = |limit| format!("SELECT max(i) FROM ({ENDLESS_ROWS} LIMIT {limit})");
     assert!(may_write(sending(&[&count(100), "SELECT zeroblob(1000)"]), UNRELATED));
     for texts in [
         &["SAVEPOINT s"][..],

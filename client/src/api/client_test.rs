@@ -50,6 +50,7 @@ struct State {
     /// Statements that were executed, each with the server.
     executed: Vec<String>,
     dialed: usize,
+    prepared: usize,
     /// Number of times that the servers have forgotten their connections without closing them.
     reboots: usize,
     /// Connections that the client has not closed.
@@ -148,6 +149,7 @@ impl Cluster {
                 let id = statements.len() as u32;
                 let params = sql.matches('?').count() as u64;
                 statements.push(sql);
+                state.prepared += 1;
                 response::stmt(&mut out, Schema::V0, Stmt { db: 0, id, params, tail_offset: 0 });
             }
             Request::Exec(_) | Request::Query(_) | Request::ExecSql(_) => {
@@ -577,6 +579,17 @@ async fn more_statements_than_the_cache_holds_are_forgotten_by_the_server() {
         db.execute(&long, params![]).await.unwrap();
     }
     assert_eq!(cluster.0.lock().dialed, 2);
+}
+
+#[tokio::test]
+async fn long_statements_are_prepared_once_while_they_fit_into_the_cache() {
+    let cluster = Cluster::default();
+    let db = cluster.client().database("app");
+    let long = |n| format!("DELETE FROM t WHERE a = ? -- {n} {}", "x".repeat(200_000));
+    for (n, prepared) in [(0, 1), (0, 1), (1, 2), (0, 2), (2, 3), (3, 4), (4, 5), (0, 5), (1, 6)] {
+        db.execute(&long(n), params![1]).await.unwrap();
+        assert_eq!(cluster.0.lock().prepared, prepared, "{n}");
+    }
 }
 
 #[tokio::test]

@@ -36,7 +36,9 @@ use tokio::time::Instant;
 use super::dial::{AnyTransport, Dialer};
 use super::seen_index::FreshnessTracker;
 use crate::codec::Reader;
-use crate::config::{CACHED_STATEMENTS_MAX, CACHED_TEXT_MAX, COLLECTED_SIZE_MAX, REQUEST_SIZE_MAX};
+use crate::config::{
+    CACHED_STATEMENTS_MAX, CACHED_TEXT_MAX, CACHED_TEXTS_SIZE_MAX, COLLECTED_SIZE_MAX, REQUEST_SIZE_MAX,
+};
 use crate::net::stream::Stream;
 use crate::rules::framing::{FrameStatus, end_of_stream, first_frame, refusal_as_error};
 use crate::rules::retry::answer_margin;
@@ -543,9 +545,12 @@ impl ServerConnection {
 
     async fn prepare_new(&mut self, sql: &str) -> Result<CachedStatement, RoundTripError> {
         refuse_nul(sql)?;
-        if self.statements.len() >= CACHED_STATEMENTS_MAX
-            && let Some((_, oldest)) = self.statements.pop()
+        let mut size = self.statements.iter().map(|(text, _)| text.len()).sum::<usize>();
+        while (self.statements.len() >= CACHED_STATEMENTS_MAX
+            || size > CACHED_TEXTS_SIZE_MAX - CACHED_TEXT_MAX)
+            && let Some((text, oldest)) = self.statements.pop()
         {
+            size -= text.len();
             self.unneeded.push(oldest.id);
         }
         let finalized = std::mem::take(&mut self.unneeded);

@@ -131,7 +131,8 @@ impl DatabaseConnection {
         self.compile_first(sql)
     }
 
-    /// Like [`DatabaseConnection::compile`], for a text that must have exactly one statement, which runs next.
+    /// Like [`DatabaseConnection::compile`], for a text that must have exactly one statement, which runs
+    /// next.
     pub(super) async fn compile_only_statement(&mut self, sql: &[u8]) -> Result<Compiled, RequestFailure> {
         let (compiled, tail_offset) = self.compile(sql).await?;
         let mut compiled = compiled.ok_or(failure::EMPTY_STATEMENT)?;

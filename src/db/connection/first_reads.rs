@@ -5,18 +5,18 @@
 //!
 //! The connection therefore remembers the first reads of a transaction, with their replies. At the first
 //! write, when it has the write lane, it begins the transaction again on the newest state and repeats those
-//! reads. If every reply is the same, the client cannot tell the transaction from one that has begun only now.
-//! It holds the lane from here on, so it stays serializable, and its COMMIT has no new way to fail. If a reply
-//! differs, the transaction returns to its old snapshot, and SQLite refuses the write.
+//! reads. If every reply is the same, the client cannot tell the transaction from one that has begun only
+//! now. It holds the lane from here on, so it stays serializable, and its COMMIT has no new way to fail. If a
+//! reply differs, the transaction returns to its old snapshot, and SQLite refuses the write.
 //!
 //! For example, A and B both read `SELECT id FROM projects WHERE name = 'default'`, and B inserts a profile
 //! and commits. A may then insert a profile too. Had B renamed the project, A would be refused.
 //!
-//! The newest state may not be committed yet. The reply to the write waits for that commit like any reply from
-//! the [speculative view], and so does a refusal.
+//! The newest state may not be committed yet. The reply to the write waits for that commit like any reply
+//! from the [speculative view], and so does a refusal.
 //!
-//! Only a transaction that consists of BEGIN and queries that ran to their end can be repeated. Anything else,
-//! such as a savepoint or a pragma, may have left a state that a new transaction would lack.
+//! Only a transaction that consists of BEGIN and queries that ran to their end can be repeated. Anything
+//! else, such as a savepoint or a pragma, may have left a state that a new transaction would lack.
 //!
 //! [speculative view]: ../../../docs/internals/glossary.md#speculative-view
 
@@ -58,7 +58,8 @@ pub(super) struct RememberedRead {
     is_exact: bool,
     /// The value of [`SqliteStatement::instructions`] before the query.
     earlier_instructions: u32,
-    /// The encoded column names and rows, and the error that has ended them. `None` until the query has ended.
+    /// The encoded column names and rows, and the error that has ended them. `None` until the query has
+    /// ended.
     reply: Option<(Box<[u8]>, Option<RequestFailure>)>,
 }
 

@@ -20,7 +20,8 @@ use std::task::{Context, Poll, Waker};
 
 /// Number of keys that clients try to insert, each of which only one client may have.
 const KEYS: u64 = 200;
-/// Number of classes of the rows that transactions count before they insert one. The class is the row's `note`.
+/// Number of classes of the rows that transactions count before they insert one. The class is the row's
+/// `note`.
 const CLASSES: u64 = 2;
 const PREPARED: &[u8] = b"INSERT INTO log VALUES (?1, ?2, ?3, zeroblob(50))";
 
