@@ -1,6 +1,7 @@
 //! Roll calls of whole clusters whose logs end around a change of the configuration. Traces of single servers
 //! are in `tests/raft/roll_call.txt`.
 
+use crate::raft::roll_call_rules::{PolledServer, RollCallOutcome};
 use crate::raft::tests::{change, command, options, receive, start_of, voters};
 use crate::raft::*;
 use std::collections::{BTreeMap, VecDeque};
@@ -249,4 +250,66 @@ fn one_of_two_voters_votes_again_only_if_its_amnesia_is_a_precaution() {
     assert_eq!(run(starts(lacking(1, &log[..2], (3, 1)))), Err(Vec::new()));
     assert_eq!(run(starts(Start { has_losses: true, ..damaged(1, &log[..2]) })), Err(Vec::new()));
     assert_eq!(run_with(starts(damaged(1, &log[..2])), true), Err(Vec::new()));
+}
+
+/// Starts servers 1, 2 and so on, and returns what server 1 makes of the replies of all.
+fn outcome_at_first(starts: Vec<Start>, adjust: impl FnOnce(&mut Raft)) -> RollCallOutcome {
+    let start = |(id, start)| {
+        let options = RaftOptions { id: ServerId(id), gives_up_commits: false, ..options() };
+        let mut server = Raft::new(options, id);
+        server.step(Time(0), Input::Start(start), &mut Outputs::new()).unwrap();
+        server
+    };
+    let mut servers: Vec<_> = (1..).zip(starts).map(start).collect();
+    adjust(&mut servers[0]);
+    let reply = |server: &Raft| {
+        let end = (server.log.last_term(), server.log.last_index());
+        (server.options.id, PolledServer { term: server.term, end, reply: server.roll_call_reply() })
+    };
+    servers[0].judge_round(&servers.iter().map(reply).collect())
+}
+
+#[test]
+fn a_caller_that_is_behind_decides_only_with_a_committed_configuration_and_no_obstacle() {
+    let [old, new] = [with_spare(&[1, 2, 3], 4), voters(&[1, 2, 3])];
+    let log = [change(1, &old), command(1, 1), change(1, &new), command(1, 2)];
+    for (replies, committed, decides) in [(3, WITH, true), (3, BEFORE, false), (2, WITH, false)] {
+        let mut starts = vec![damaged(1, &log[..WITH]), damaged(1, &log), damaged(1, &log)];
+        starts.truncate(replies);
+        starts[0].recorded_commits.committed = Some((Index(committed as u64), Term(1)));
+        let outcome = outcome_at_first(starts, |_| ());
+        assert_eq!(matches!(outcome, RollCallOutcome::Proven { .. }), decides, "{replies}, {committed}");
+        assert!(!matches!(outcome, RollCallOutcome::Blocked(_)), "{replies}, {committed}");
+    }
+}
+
+#[test]
+fn a_caller_with_an_intact_quorum_names_a_later_configuration_that_has_none() {
+    let log = [change(1, &voters(&[1, 2, 3, 4, 5])), command(1, 1)];
+    let mut starts = vec![start_of(1, log.to_vec()); 5];
+    starts[1..3].fill(damaged(1, &log));
+    assert!(matches!(outcome_at_first(starts.clone(), |_| ()), RollCallOutcome::NothingToDo));
+    starts[1].recorded_commits.configuration =
+        LoggedConfiguration { index: Index(9), configuration: voters(&[1, 2, 3]), is_committed: true };
+    let outcome = outcome_at_first(starts, |_| ());
+    assert!(matches!(outcome, RollCallOutcome::Blocked(RollCallObstacle::LaterConfiguration(ServerId(2)))));
+}
+
+#[test]
+fn only_a_caller_that_has_led_the_latest_term_needs_no_stand_by() {
+    let mut configuration = voters(&[1, 2, 3, 4]);
+    configuration.servers[3].role = RaftRole::Standby;
+    let log = [change(1, &configuration), command(2, 1)];
+    for (led_term, decides) in [(2, true), (1, false)] {
+        let starts = vec![start_of(2, log.to_vec()), damaged(2, &log), damaged(2, &log)];
+        let outcome = outcome_at_first(starts, |caller| caller.roll_call.led_term = Some(Term(led_term)));
+        assert_eq!(matches!(outcome, RollCallOutcome::Proven { .. }), decides, "{led_term}");
+    }
+}
+
+#[test]
+fn one_of_two_voters_with_a_precaution_votes_again_also_during_the_promotion_of_a_third() {
+    let log = [change(1, &with_spare(&[1, 2], 3)), command(1, 1), change(1, &voters(&[1, 2, 3]))];
+    let starts = [vec![damaged(1, &log)], vec![start_of(1, log[..BEFORE].to_vec()); 2]].concat();
+    assert!(matches!(outcome_at_first(starts, |_| ()), RollCallOutcome::Proven { .. }));
 }

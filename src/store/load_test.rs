@@ -718,3 +718,19 @@ fn a_sole_voter_of_the_c_api_keeps_its_entries_before_the_damage() {
         assert!(dir.files().iter().any(is_copy), "before {operation}: {:?}", dir.files());
     }
 }
+
+#[test]
+fn the_intact_part_of_a_damaged_segment_takes_the_place_of_that_segment() {
+    let dir = sole_voter_with_damaged_end();
+    dir.load().unwrap();
+    let closed: Vec<_> =
+        dir.files().into_iter().filter(|name| name.starts_with("0000000000000002-")).collect();
+    assert_eq!(closed, ["0000000000000002-0000000000000003"]);
+}
+
+#[test]
+fn one_of_several_voters_that_lacks_commits_starts_with_amnesia() {
+    let dir = Built::bootstrapped().placed(1, 4..=5);
+    CommitPosition { index: Index(6), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());
+    assert!(load_as_own_host(&dir).unwrap().has_amnesia);
+}

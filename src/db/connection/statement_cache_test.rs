@@ -90,7 +90,7 @@ fn all_connections_together_stay_within_their_share_of_the_budget() {
         (0..20).for_each(|number| bench.admit(&format!("SELECT {number}")));
     }
     let used = room.used.load(Relaxed);
-    assert_eq!(used, benches.iter().map(|bench| bench.cache.size).sum());
+    assert_eq!(used, benches.iter().map(|bench| bench.cache.size).sum::<u64>());
     assert!(SHARE / 2 < used && used <= SHARE, "{used}");
     drop(benches);
     assert_eq!(room.used.load(Relaxed), 0);
