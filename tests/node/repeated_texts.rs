@@ -91,6 +91,24 @@ fn a_cached_statement_answers_like_a_new_one_after_any_change() {
 }
 
 #[test]
+fn a_statement_for_a_table_that_is_gone_cannot_be_prepared() {
+    let node = lone_node();
+    let [mut one, mut other] = [(); 2].map(|()| node.open("test.db"));
+    let repeat = |client: &mut RawClient| (0..3).for_each(|_| drop(client.query(TEXTS[0]).unwrap()));
+    let missing = Some(Failure::new(result_code::ERROR, "no such table: t"));
+    one.exec(&format!("BEGIN; SAVEPOINT s; {SCHEMA}")).unwrap();
+    repeat(&mut one);
+    one.exec("ROLLBACK TO s").unwrap();
+    assert_eq!(one.call(prepare_request(TEXTS[0])).err(), missing);
+    one.exec(&format!("{SCHEMA}; COMMIT")).unwrap();
+    repeat(&mut one);
+    other.exec("DROP TABLE t").unwrap();
+    // This compiles with the old schema, and fails in its first step.
+    assert_eq!(one.query(TEXTS[0]).err(), missing);
+    assert_eq!(one.call(prepare_request(TEXTS[0])).err(), missing);
+}
+
+#[test]
 fn a_savepoint_does_not_outlive_its_transaction_if_nothing_is_compiled_afterwards() {
     let node = lone_node();
     let mut client = node.open("test.db");
