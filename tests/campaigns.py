@@ -258,7 +258,8 @@ CAMPAIGNS = {
     ],
     "incus": [
         Scenario("incus", "Clusters of Incus follow its guide, and mix with cowsql", "sh tests/packaging/incus.sh",
-            STAGE if os.environ.get("HOST_PROCEDURES") or os.environ.get("INCUS_STOPS") else f"{MAKE} deb"),
+            STAGE if any(map(os.environ.get, ("HOST_PROCEDURES", "HOST_CONTENTION", "INCUS_STOPS")))
+            else f"{MAKE} deb"),
     ],
     "vm": [installed("vm", "Packages, units, Compose files and pods on Debian 12 in QEMU")],
     "ansible": [installed("ansible", "The Ansible role sets up, upgrades and repairs a cluster; needs root")],

@@ -24,7 +24,8 @@ BUILD_PACKAGES="gcc libc6-dev make pkg-config libsqlite3-dev"
 # README.md lists these.
 SMOKE_PACKAGES="age git openssl python3-venv sqlite3 zstd"
 TEST_PACKAGES="$SMOKE_PACKAGES lz4 g++ libsqlite3-0 libxxhash0 valgrind curl libdqlite0 go-dqlite python3 iproute2 e2fsprogs
-dpkg-dev debhelper lintian mandoc abigail-tools mmdebstrap shellcheck musl-tools systemd buildah fuse3 haproxy"
+dpkg-dev debhelper lintian mandoc abigail-tools mmdebstrap shellcheck musl-tools systemd buildah fuse3 haproxy
+strace"
 CROSS_PACKAGES="qemu-user gcc-s390x-linux-gnu gcc-aarch64-linux-gnu gcc-powerpc64le-linux-gnu gcc-i686-linux-gnu
 gcc-riscv64-linux-gnu libc6-dev-riscv64-cross
 libc6-dev-s390x-cross libc6-dev-arm64-cross libc6-dev-ppc64el-cross libc6-dev-i386-cross"

@@ -4,7 +4,8 @@
 # INCUS_SUITES names the Debians. The default is Debian 13, with Incus 6, and unstable, with Incus 7.
 # The procedures of Incus's guide run first. With HOST_PROCEDURES, nothing else runs (see run_procedures.py),
 # and the library comes from build/stage, so no package is needed. The same holds for INCUS_STOPS, which only
-# counts slow stops of the whole cluster (see joint_stops.py). INCUS_PREFIX replaces build/stage for both.
+# counts slow stops of the whole cluster (see joint_stops.py), and for HOST_CONTENTION, which only counts the
+# retries of members that write at once (see contention.py). INCUS_PREFIX replaces build/stage for all three.
 set -eu
 cd "$(dirname "$0")/../.."
 NAME=incus
@@ -12,7 +13,7 @@ WORK=$PWD/build/incus
 . tests/packaging/system.sh
 
 prefix=${INCUS_PREFIX:-build/stage}
-if [ -n "${HOST_PROCEDURES:-}${INCUS_STOPS:-}" ]; then
+if [ -n "${HOST_PROCEDURES:-}${INCUS_STOPS:-}${HOST_CONTENTION:-}" ]; then
     package=""
     [ -e "$prefix/lib/libcowsql.so.0" ] || skip "no libcowsql.so.0 in $prefix (make stage)"
 else
@@ -35,6 +36,10 @@ for suite in ${INCUS_SUITES:-trixie sid}; do
     dpkg-query "--admindir=$ROOT/var/lib/dpkg" -W incus-base libcowsql0 libraft0 | sed "s/^/$NAME: /"
     if [ -n "${INCUS_STOPS:-}" ]; then
         run_scenario tests/packaging/joint_stops.py
+        continue
+    fi
+    if [ -n "${HOST_CONTENTION:-}" ]; then
+        run_scenario tests/packaging/contention.py
         continue
     fi
     run_scenario tests/packaging/run_procedures.py
