@@ -204,7 +204,7 @@ check: ## Run all Rust tests and a system test of each feature, in a quarter of 
 campaign: ## Run the long tests of a campaign (NAME=), or single scenarios (ONLY=). With neither, list them (SEED=, MINUTES=)
 	+@$(CAMPAIGNS) campaign '$(if $(HAS_NAME),$(NAME))'
 
-bench: ## Measure the tables of docs/reference/performance.md in 15 minutes, or what NAME= or ONLY= chooses; an empty name lists them (UPDATE_DOCS=1)
+bench: ## Measure the tables of docs/reference/performance.md in 18 minutes, or what NAME= or ONLY= chooses; an empty name lists them (UPDATE_DOCS=1)
 	+@$(CAMPAIGNS) bench '$(if $(HAS_NAME),$(NAME),$(if $(ONLY),,tables))'
 
 fix: ## Format the code and generate the headers in include

@@ -292,6 +292,7 @@ CAMPAIGNS = {
 
 BENCHMARKS = {
     "tables": [
+        table("hosts", "The habits of LXD, Incus and Juju, and idle nodes, beside C dqlite: three minutes"),
         Scenario("workloads", "SQL clients, links and mounts beside C dqlite and a local file: eight minutes",
             "sh tests/deps.sh etcd && sh benches/load/bench.sh"),
         table("bank", "The transaction of pgbench beside Debian's PostgreSQL: five minutes"),
@@ -323,7 +324,6 @@ BENCHMARKS = {
             takes="MINUTES", seconds="ELECTIONS_SECONDS"),
     ],
     "others": [
-        Scenario("compare", "Size, memory and latency beside Debian's C dqlite", "sh benches/load/compare.sh"),
         Scenario("compare-store", "Start, snapshots and memory beside Debian's C dqlite: 50 minutes",
             "sh benches/load/store.sh"),
         Scenario("peers", "Other Raft libraries and hiqlite: 20 minutes after a long build",

@@ -27,7 +27,7 @@ class Row(NamedTuple):
 
 OPEN_READ = "read@70%"
 FAR_INSERT = "processes-insert~10"
-# The rows of docs/reference/performance.md. Together with the tables of measure.sh they must fit into 15 minutes.
+# The rows of docs/reference/performance.md. Together with the tables of measure.sh they must fit into 18 minutes.
 PAGE_ROWS = [
     *(Row("insert", clients, "insert one row") for clients in (1, 64)),
     *(Row("insert~0.5", clients, "0.5 ms apart: insert one row") for clients in (1, 64)),

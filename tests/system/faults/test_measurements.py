@@ -27,6 +27,14 @@ def test_a_table_has_its_chosen_rows(script, work, namespaces, fuse, table, only
 
 @pytest.mark.long
 @pytest.mark.takes(40)
+def test_the_table_of_the_hosts_has_all_goals(script, work, namespaces):
+    settings = {"BENCH_ONLY": ".", "BENCH_DIR": work, "BENCH_ROUNDS": 1, "BENCH_SECONDS": 0.3}
+    output = script("benches/load/measure.sh", "hosts", **settings)
+    assert len(re.findall(r"(?m)^\| [^|]+ \| \d.*, (?:met|NOT MET) \|$", output)) == 9
+
+
+@pytest.mark.long
+@pytest.mark.takes(40)
 def test_the_table_of_a_large_database_has_all_jobs_and_checks(script, work):
     # With BENCH_ONLY, the table of a real run stays in build/bench.
     output = script("benches/load/measure.sh", "large", BENCH_ONLY=".", BENCH_DIR=work, LARGE_MB=10)
