@@ -5,6 +5,7 @@ It has three updates, a select and an insert. Both systems have three servers, t
 statements, the same network and no TLS. Each of our clients is a process of load.c; those on a mount share it.
 All ways take turns in each round, and after each turn the books must balance. A share compares a way with
 PostgreSQL at its default isolation in the same round. Requests are those that our leader got from the clients.
+Bytes are what the network devices count during a whole turn, with headers. They are not measured on loopback.
 
 The drivers for Go and Python run all their clients in one process (go/bank/main.go, bank_client.py). They
 send the four writes as one text, which cannot return rows, and then read the balance with a second request.
@@ -20,13 +21,13 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import mounts
 import postgres
-from distance import LAN_MS, Network
+from distance import DIRECTIONS, LAN_MS, Network, sent_bytes
 from harness.served import served_cluster
 from jobs import WARM_UP_MS, Job, result_of, sql_client, sqlite
 from measurement import DQLITE, PREFIX, WORK, Table, is_chosen, verdict
@@ -105,6 +106,8 @@ class Turn(NamedTuple):
     rate: float
     # For each transaction. PostgreSQL does not count them.
     requests: float | None = None
+    # For each transaction, in the order of DIRECTIONS. Empty on loopback.
+    sent_bytes: Sequence[float] = ()
 
 
 # The turns of each way, one for each round.
@@ -145,7 +148,14 @@ class Banks:
         settle(cluster)
 
     def turn(self, way: str, clients: int) -> Turn:
-        return self.postgres_turn(way, clients) if way in SCRIPTS else self.our_turn(way, clients)
+        if way not in SCRIPTS:
+            self.cluster.lead(self.cluster.members[0])
+        transfers_before = self.our_transfers + self.postgres_transfers
+        bytes_before = sent_bytes(self.primary.network)
+        turn = self.postgres_turn(way, clients) if way in SCRIPTS else self.our_turn(way, clients)
+        transfers = max(self.our_transfers + self.postgres_transfers - transfers_before, 1)
+        counts = zip(bytes_before, sent_bytes(self.primary.network), strict=True)
+        return turn._replace(sent_bytes=[(after - before) / transfers for before, after in counts])
 
     def postgres_turn(self, way: str, clients: int) -> Turn:
         # pgbench does this too before a run on its own tables.
@@ -186,7 +196,6 @@ class Banks:
         return count / (transfers - transfers_before)
 
     def our_turn(self, way: str, clients: int) -> Turn:
-        self.cluster.lead(self.cluster.members[0])
         with self.job(way, clients).started(SECONDS) as load:
             requests = self.requests_per_transfer()
             result = result_of(load)
@@ -231,12 +240,15 @@ def measure(banks: Banks, setting: Setting, ways: list[str], table: Table) -> Tu
         shares = sorted(turn.rate / base.rate for turn, base in zip(own, turns[BASE], strict=True))
         share = statistics.median(shares)
         counts = [turn.requests for turn in own if turn.requests is not None]
+        directions = zip(*(turn.sent_bytes for turn in own), strict=True)
+        sent = [number(statistics.median(each)) for each in directions]
         table.add(
             f"{way}, {setting}",
             median_rate(own),
             number(share),
             f"{number(shares[0])} to {number(shares[-1])}",
             number(statistics.median(counts)) if counts else "",
+            *(sent or [""] * len(DIRECTIONS)),
             verdict(share, GOALS.get(way, "") if setting == JUDGED else ""),
         )
     return turns
@@ -256,7 +268,8 @@ def main() -> None:
     far = [setting for setting in SETTINGS if chosen[setting] and setting.round_trip_ms]
     if not near and not far:
         sys.exit('bank: BENCH_ONLY matches no title; one is "link, 16 clients, 0.5 ms"')
-    table = Table("bank", "transactions", "rate", "share", "in the rounds", "requests each", "goal")
+    costs = ["requests each", *(f"bytes {direction}" for direction in DIRECTIONS)]
+    table = Table("bank", "transactions", "rate", "share", "in the rounds", *costs, "goal")
     results: dict[Setting, Turns] = {}
     round_trips = []
     run("ip", "link", "set", "lo", "up")

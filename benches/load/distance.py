@@ -9,6 +9,7 @@ Packets have up to 65 kB, so the slow start of TCP is shorter than on Ethernet.
 
 import contextlib
 import itertools
+import json
 import socket
 import time
 from collections.abc import Iterator
@@ -22,6 +23,7 @@ NODES = 3
 LAN_MS = 0.5
 PROBES = 200
 CLOSED_PORT = 9
+DIRECTIONS = ["to the leader", "to the clients", "to each follower"]
 
 
 class Network:
@@ -62,6 +64,20 @@ class Network:
                 probe.connect_ex((host(1), CLOSED_PORT))
                 times_ms.append((time.perf_counter() - begin) * 1000)
         return sorted(times_ms)[PROBES // 4]
+
+
+def sent_bytes(switch: Any) -> list[float]:
+    """Returns the bytes so far in each of DIRECTIONS, if the first machine leads. Empty without a switch."""
+    if not isinstance(switch, Switch):
+        return []
+
+    def sent(sender: int, device: str) -> int:
+        enter = [] if sender == CLIENTS else switch.command(sender)
+        [counters] = json.loads(output_of(*enter, "ip", "-json", "-statistics", "link", "show", device))
+        return int(counters["stats64"]["tx"]["bytes"])
+
+    to_followers = sum(sent(1, f"cable1-{follower}") for follower in range(2, NODES + 1))
+    return [sent(CLIENTS, "eth0"), sent(1, f"cable1-{CLIENTS}"), to_followers / (NODES - 1)]
 
 
 @contextlib.contextmanager
