@@ -34,6 +34,8 @@
 //! The delay doubles after each failure. A server that is not ready accepts connections and then closes them,
 //! so merely connecting does not reset the delay. Only a connection that has lasted 1 s resets it to 20 ms.
 //! If the other side has closed the connection, [`reconnect`](super::reconnect) may prolong the delay.
+//! After a refused connection, a sign of life from the server ends the delay, unless the application has
+//! supplied a connect function.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -471,12 +473,12 @@ impl PeerTask {
             let is_kept = self.is(&self.shared.kept.borrow());
             let is_leading = self.shared.closed.lock().is_leading;
             let follows_close = std::mem::replace(&mut was_closed, matches!(error, PeerError::Closed));
+            let is_refused = matches!(&error, PeerError::Connect(ConnectError::Io(error))
+                if error.kind() == io::ErrorKind::ConnectionRefused);
             match (self.shared.connect.is_built_in(), error) {
                 // A refused connection is cheap, unlike a call of the connect function, which may prepare TLS
                 // under a lock of the host application.
-                (true, PeerError::Connect(ConnectError::Io(error)))
-                    if is_kept && error.kind() == io::ErrorKind::ConnectionRefused =>
-                {
+                (true, _) if is_refused && is_kept => {
                     tokio::time::sleep(KEPT_RECONNECT).await;
                     delay = shortest;
                     continue;
@@ -486,6 +488,10 @@ impl PeerTask {
                 // The server has closed its connection and accepts no new one, so it has stopped.
                 (true, _) if follows_close && !is_kept => {
                     let _ = tokio::time::timeout(longest, self.heard.notified()).await;
+                }
+                // A server that has just started asks for votes, and the reply must not wait for the delay.
+                (true, _) if is_refused => {
+                    let _ = tokio::time::timeout(delay, self.heard.notified()).await;
                 }
                 (false, _) if is_kept => {
                     tokio::time::sleep(delay.min(Duration::from_millis(KEPT_RECONNECT_MAX_MS))).await;

@@ -321,6 +321,20 @@ async fn accept_during_contact(peers: &Peers, other: &Other) -> Stream {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_was_down_for_long_is_dialled_as_soon_as_it_calls() {
+    let (mut peers, mut events) = peers(Connect::Tcp);
+    let bound = BoundSocket::bind(&"127.0.0.1:0".parse().unwrap()).unwrap();
+    // After seven failures, the delay is the longest one.
+    for _ in 0..7 {
+        peers.send(TWO, &bound.address().to_string(), message(1));
+        assert_eq!(soon(events.recv()).await, Some(UNREACHABLE));
+    }
+    let start = Instant::now();
+    accept_during_contact(&peers, &Other::on(&bound)).await;
+    assert!(start.elapsed() < Duration::from_millis(PEER_RECONNECT_MAX_MS * 3 / 4), "{:?}", start.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_closes_is_asked_again_when_it_calls_but_less_and_less_often() {
     let (mut peers, _events) = peers(connect_function(Arc::default()));
     let other = Other::new();

@@ -73,7 +73,7 @@ pub struct NodeSettings {
     /// `has_network_latency` is set.
     pub quick_failover: bool,
     /// Whether the node campaigns [`config::START_CAMPAIGN_DELAY_MS`] after its start, with quick retries,
-    /// instead of waiting for an election timeout.
+    /// instead of waiting for an election timeout. With quick failover it campaigns sooner in any case.
     pub campaigns_at_start: bool,
     /// Receives a copy of each log line about the progress of loading. `dqlite serve` prints these lines.
     pub progress_lines: Option<tokio::sync::mpsc::Sender<String>>,

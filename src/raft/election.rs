@@ -235,8 +235,8 @@ impl Raft {
     }
 
     /// Campaigns as early as after the loss of the leader's connection, if this server knows no leader. Used
-    /// when the servers have just bootstrapped their cluster, when they have found each other after an
-    /// address change, or when this server may be the only one that can be elected.
+    /// after a start, when the servers have found each other after an address change, or when this server may
+    /// be the only one that can be elected.
     pub(super) fn campaign_soon(&mut self) {
         let fast_campaigns = self.fast_campaigns();
         match &mut self.state {

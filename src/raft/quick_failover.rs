@@ -30,6 +30,9 @@
 //! * **A false alarm raises the timeout further.** A *false alarm* means that a leader lost its leadership
 //!   because of a silence, but no server had failed. The short timeout then becomes three times that silence,
 //!   and stays raised for much longer.
+//! * **A server that has just started** does not wait for the election timeout either, because all servers
+//!   may have restarted. Its node passes [`Input::CampaignEarly`](super::Input::CampaignEarly). If a leader
+//!   is running, that leader and its followers refuse the pre-vote, and nothing changes.
 //!
 //! # Example
 //!
@@ -46,8 +49,9 @@
 //! An early election could endanger the leader's *lease*: the time during which the leader answers reads
 //! without contacting its followers, because they have promised not to vote. Each promise lasts at most 150
 //! ms, so by default it has ended before the silence deadline. If the deadline does come first, the follower
-//! still waits for the end of its promise before it votes. So the proofs in [`lease`](super::lease) and
-//! [`read_leases`](super::read_leases) depend on nothing in this module.
+//! still waits for the end of its promise before it votes. Likewise, a server that has just started waits for
+//! the end of the longest promise that its previous process can have made. So the proofs in
+//! [`lease`](super::lease) and [`read_leases`](super::read_leases) depend on nothing in this module.
 //!
 //! [quick failover]: ../../docs/internals/glossary.md#quick-failover
 
@@ -201,9 +205,10 @@ impl Raft {
     }
 
     /// Whether this server should campaign soon, because it refuses a pre-vote of a candidate with a less
-    /// complete log. After an expired silence deadline, this server may be the only one that can be elected.
+    /// complete log. This server may be the only one that can be elected, and its own early campaigns may
+    /// have ended before the candidate was started.
     pub(super) fn is_better_candidate(&self, request: &RequestVote) -> bool {
-        self.has_silence_expired() && !self.log_is_up_to_date(request)
+        self.options.quick_timeout_ms.is_some() && !self.log_is_up_to_date(request)
     }
 
     // ---- follower ----

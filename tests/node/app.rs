@@ -269,7 +269,10 @@ async fn with_port_0_the_kernel_chooses_a_port_that_later_starts_use_again() {
     second.stop().await.unwrap();
     let second = joining().start().await.unwrap();
     assert_eq!(second.address(), addresses[1]);
-    assert_eq!(client_for([second.address()]).build().leader().await.unwrap().address, address);
+    // If the second server was a voter, the first has stepped down, and either may win the election.
+    let client = client_for([second.address()]).build();
+    assert!(addresses.contains(&client.leader().await.unwrap().address));
+    assert!(client.servers().await.unwrap().iter().map(|server| &server.address).eq(&addresses));
 }
 
 #[test]

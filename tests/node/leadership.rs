@@ -4,6 +4,7 @@
 
 use crate::support::*;
 use dqlite::Position;
+use dqlite::internals::config::ELECTION_TIMEOUT_MS;
 use dqlite::internals::wire::failure::EMPTY_STATEMENT;
 use dqlite::internals::wire::request::ServerIdAndAddress;
 use std::net::SocketAddr;
@@ -519,4 +520,20 @@ fn clients_that_follow_the_leader_see_no_failure_when_it_is_transferred() {
         let load = format!("{transfers} transfers, {writers} writers, {writes} writes");
         println!("{load}: {what}: median {median:.1}, worst {worst:.1}");
     }
+}
+
+#[test]
+fn only_with_quick_failover_a_restarted_cluster_has_a_leader_before_the_election_timeout() {
+    let election_timeout = Duration::from_millis(ELECTION_TIMEOUT_MS);
+    let mut cluster = ClusterBuilder::default().start(&[VOTER; 3]);
+    let mut restart = |is_quick: bool| {
+        cluster.iter_mut().for_each(TestNode::stop);
+        let begin = Instant::now();
+        cluster.iter_mut().for_each(|node| node.start_with(|raw| raw.set_quick_failover(is_quick)));
+        cluster.leader_index();
+        begin.elapsed()
+    };
+    assert!(restart(false) >= election_timeout);
+    // A busy machine can delay a start, but nothing else can bring an election forward.
+    assert!((0..3).any(|_| restart(true) < election_timeout));
 }

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{Instant, interval};
+use tokio::time::{Instant, interval, timeout};
 
 use super::Membership;
 use super::admissions::ConnectingServer;
@@ -50,6 +50,15 @@ const PAUSE_AFTER_ANSWER: Duration = Duration::from_secs(3);
 const PAUSE_AFTER_C_DQLITE: Duration = Duration::from_secs(60);
 /// Interval at which the task checks whom to ask.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
+/// Longest time for which a member that does not answer delays the first campaign after a start.
+const FIRST_ANSWERS_WAIT: Duration = Duration::from_secs(1);
+
+/// Waits until each other member has answered the first question after the start, or has proved unreachable,
+/// but at most for [`FIRST_ANSWERS_WAIT`]. Servers that were left out could otherwise elect a leader before a
+/// distant member has told them of the recovery.
+pub async fn await_first_answers(membership: &Membership) {
+    let _ = timeout(FIRST_ANSWERS_WAIT, membership.members_asked.notified()).await;
+}
 
 /// Keeps a starting node out if an earlier run has found that it was left out. `membership` must have the
 /// stored cluster id already. Blocks on the disk.
@@ -133,6 +142,9 @@ impl LeftOutTask {
                     let connect = self.shared.connect.clone();
                     probes.spawn(async move { (probe(&connect, &member.address, None).await, member) });
                 }
+            }
+            if probes.is_empty() {
+                self.shared.membership.members_asked.notify_one();
             }
             tokio::select! {
                 Some(Ok((answer, member))) = probes.join_next() => {

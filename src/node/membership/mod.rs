@@ -73,6 +73,8 @@ pub struct Membership {
     pub admissions: Admissions,
     /// Wakes the [`id_task`], so that it polls the other servers.
     id_news: Notify,
+    /// Notified whenever no question of [`left_out`] is under way.
+    members_asked: Notify,
     /// Servers of a recovered cluster that have connected, and that the [`id_task`] has yet to ask.
     recovered_servers: RecoveredServers,
     /// Latest term in which this node became the leader.
@@ -139,6 +141,7 @@ impl Membership {
             hints: Hints::default(),
             admissions: Admissions::default(),
             id_news: Notify::new(),
+            members_asked: Notify::new(),
             recovered_servers: RecoveredServers::default(),
             leading_term: AtomicU64::new(0),
         }

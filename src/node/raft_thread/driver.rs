@@ -30,6 +30,7 @@ use crate::node::follower_reads::Publisher;
 use crate::node::joint_stop::ConnectedServers;
 use crate::node::membership::admissions::{AddressAdmission, Participation};
 use crate::node::membership::agreement::ClusterOrigin;
+use crate::node::membership::left_out;
 use crate::node::membership::split_brain::{SplitBrainCheck, SplitBrainFinding};
 use crate::node::page_cache::{PageCacheSaver, saved_position};
 use crate::node::replica::{AcceptedEvents, Ports, Preloaded, Replica, ReplicaEvent, ReplicaFault};
@@ -236,10 +237,19 @@ impl Driver {
             self.ports.membership.set_started_alone();
             self.sources.split_brain.begin(has_written);
         }
-        if settings.campaigns_at_start && !self.is_on_hold {
+        let is_quick = settings.quick_timeout_ms().is_some();
+        if (is_quick || settings.campaigns_at_start) && !self.is_on_hold {
             let events = self.ports.reads.clone();
+            let membership = membership.clone();
+            let may_be_left_out = settings.defaults.stops_if_left_out;
             runtime.spawn(async move {
-                tokio::time::sleep(Duration::from_millis(START_CAMPAIGN_DELAY_MS)).await;
+                // With quick failover there is no need to wait for a running leader to reconnect. This server
+                // can win only if a quorum does not hear that leader, which then steps down anyway.
+                if !is_quick {
+                    tokio::time::sleep(Duration::from_millis(START_CAMPAIGN_DELAY_MS)).await;
+                } else if may_be_left_out {
+                    left_out::await_first_answers(&membership).await;
+                }
                 let _ = events.send(ReplicaEvent::CampaignEarly);
             });
         }

@@ -170,3 +170,35 @@ fn writes_go_on_soon_after_the_whole_network_was_down_for_less_than_an_election_
         assert!(pause_ms <= 700, "{voters} voters, down for {down_ms} ms: {pause_ms} ms");
     }
 }
+
+#[test]
+fn a_restarted_cluster_has_a_leader_as_soon_as_after_a_failover_whichever_log_returns_first() {
+    for (seed, gap_ms) in (1..).zip([0, 100, 2000, 7000].repeat(2)) {
+        let mut world = World::without_faults(seed, &[true; 3]);
+        let mut order = [world.leader_hint, (world.leader_hint + 1) % 3];
+        // This follower misses entries, so only the leader can win with its vote.
+        world.blocked[order[0]][order[1]] = world.now + 60_000_000;
+        world.pass(200);
+        // A server that is cut off stands for one that is down. The third server never returns.
+        world.blocked.iter_mut().for_each(|sender| sender.fill(world.now + 60_000_000));
+        order.rotate_left(usize::from(seed > 4));
+        world.quick_restart(order[0]);
+        world.pass(gap_ms);
+        world.quick_restart(order[1]);
+        world.blocked[order[0]][order[1]] = 0;
+        world.blocked[order[1]][order[0]] = 0;
+        let pause_ms = world.await_leader_after(1);
+        assert!((170..=600).contains(&pause_ms), "seed {seed}, gap of {gap_ms} ms: {pause_ms} ms");
+        assert_eq!(world.history.check(world.checker.list()), Ok(()));
+    }
+}
+
+#[test]
+fn a_restarted_follower_does_not_depose_a_leader_that_cannot_reach_it_yet() {
+    let mut world = World::without_faults(1, &[true; 3]);
+    let follower = (world.leader_hint + 1) % 3;
+    world.blocked[world.leader_hint][follower] = world.now + 1_000_000;
+    world.quick_restart(follower);
+    world.pass(4000);
+    assert_eq!(world.summary.leaders, 1);
+}

@@ -27,6 +27,7 @@ impl World {
         let seed = self.random.draw();
         let options = self.settings.draw_options(node, &mut self.random);
         trace!(self, "server {} has an election timeout of {} ms", node + 1, options.election_timeout_ms);
+        let is_quick = options.quick_timeout_ms.is_some();
         let mut raft = Raft::new(options, seed);
         // Planted defects are looked for with log and snapshot files alone, whose paths differences bypass.
         if !self.settings.plain[node] && self.defect.is_none() && !seed.is_multiple_of(3) {
@@ -73,6 +74,9 @@ impl World {
         };
         let (sent, _) = hands.sent();
         self.after(node, replica, result, sent);
+        if is_quick {
+            self.handle(node, replica::ReplicaEvent::CampaignEarly);
+        }
     }
 
     /// Returns the list after the commit that the server has recorded on its disk, as a real node preloads
