@@ -38,6 +38,11 @@ pub const SCHEMA: [&str; 4] = [
 pub const IS_FENCED: &str = "SELECT 1 WHERE ?1 IS NOT (SELECT token FROM holder) AND (EXISTS \
     (SELECT 1 FROM history WHERE token = ?1) OR EXISTS (SELECT 1 FROM history LIMIT 1 OFFSET 3999))";
 
+/// Statement with which the holder renews the lock. The leader recognises the holder's connection by this
+/// text, in order to move the leadership to the holder's machine.
+pub const RENEW: &str =
+    "UPDATE holder SET version = random(), is_warned = 0, seen_s = strftime('%s') WHERE token = ?";
+
 /// Returns the name of the database that holds the lock for `database`.
 pub fn lock_database_of(database: &str) -> String {
     format!("{database}{SUFFIX}")

@@ -2,7 +2,7 @@
 //! write.
 //!
 //! A transaction cannot follow the leadership to another server. An operator who asks for a transfer accepts
-//! that. But the leader also transfers the leadership of its own accord, to a voter with a lower weight, and
+//! that. But the leader also transfers the leadership of its own accord, to a better placed voter, and
 //! no application should get an error from such an optimisation. Merely waiting for a moment without
 //! transactions is not enough, because under a steady load that moment never comes.
 //!

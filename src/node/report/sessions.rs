@@ -17,6 +17,7 @@ use crate::memory_budget::{Account, MemoryPool};
 use crate::net::stream::ShownCertificate;
 use crate::wire::program::Program;
 use bytes::Bytes;
+use dqlite_protocol::lock_database::{RENEW, is_lock_database};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -55,6 +56,8 @@ pub struct SessionActivity {
     has_database: AtomicBool,
     /// Whether the client has opened a database as a page client.
     uses_pages: AtomicBool,
+    /// Whether the client has prepared the statement that only the holder of an application lock uses.
+    renews_lock: AtomicBool,
     /// The subject of the last request CHANGES, with which a continuous backup fetches transactions.
     followed: Mutex<Followed>,
     requests: AtomicU64,
@@ -157,6 +160,7 @@ impl Sessions {
             progress: Mutex::default(),
             has_database: AtomicBool::new(false),
             uses_pages: AtomicBool::new(false),
+            renews_lock: AtomicBool::new(false),
             followed: Mutex::new(Followed::Nothing),
             requests: AtomicU64::new(0),
             last_request_ms: AtomicU64::new(0),
@@ -173,6 +177,19 @@ impl Sessions {
     /// Returns the open sessions with their numbers, oldest first.
     pub fn all(&self) -> Vec<(u64, Arc<SessionActivity>)> {
         self.open.lock().iter().map(|(number, activity)| (*number, activity.clone())).collect()
+    }
+
+    /// Returns the address of the holder of each lock of `dqlite run`. The newest session counts, because the
+    /// connection of a former holder stays open while its machine is frozen.
+    pub fn lock_holders(&self) -> Vec<String> {
+        let mut renewing = self.all();
+        renewing.retain(|(_, session)| session.renews_lock.load(Ordering::Relaxed));
+        let holders: BTreeMap<Bytes, &String> = renewing
+            .iter()
+            .filter_map(|(_, session)| Some((session.state().database?, &session.address)))
+            .filter(|(database, _)| is_lock_database(database))
+            .collect();
+        holders.into_values().cloned().collect()
     }
 
     /// Returns the transactions that have kept other writers waiting for some time. Each database has at most
@@ -204,6 +221,13 @@ impl SessionActivity {
         self.is_busy.store(false, Ordering::Relaxed);
         self.has_database.store(has_database, Ordering::Relaxed);
         self.is_in_transaction.store(is_in_transaction, Ordering::Relaxed);
+    }
+
+    /// Records that the client has prepared the statement `sql`.
+    pub fn note_prepared(&self, sql: &[u8]) {
+        if sql == RENEW.as_bytes() {
+            self.renews_lock.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Records the program name and process id that the client has sent.

@@ -179,7 +179,7 @@ impl RoleHistory {
     }
 }
 
-/// Measures for how long the leader has seen each server ready without interruption.
+/// Measures for how long the leader has seen each server ready, or in another state, without interruption.
 #[derive(Debug, Default)]
 pub struct ReadyTimes(BTreeMap<ServerId, u64>);
 

@@ -12,9 +12,10 @@
 //! configuration.
 //!
 //! When the targets are met, the task *rebalances*: it moves votes to other failure domains and to servers
-//! with a lower weight, and the leadership to the voter with the lowest weight. It also moves both away from
-//! a server whose disk is full. [`super::history`] limits how often that happens. For a lower weight, the
-//! leadership moves only while no write transaction is open.
+//! with a lower weight, and the leadership to the voter with the lowest weight. Among equal weights, the
+//! leadership follows the applications ([`super::applications`]). The task also moves votes and leadership
+//! away from a server whose disk is full. [`super::history`] limits how often all that happens. Unless a disk
+//! is full, the leadership moves only while no write transaction is open.
 //!
 //! # Example
 //!
@@ -27,7 +28,8 @@
 //!
 //! When S3 returns, it remains a spare, because both targets are met.
 
-use super::exchange::RoleExchange;
+use super::applications::servers_beside;
+use super::exchange::{RoleExchange, SelfReport};
 use super::health::{ExaminedServer, HealthChecker};
 use super::history::{EventTopic, ReadyTimes};
 use super::rules::{self, CheckedServer, Fitness, RoleChange, RoleStep, Targets};
@@ -57,6 +59,8 @@ struct LeaderObservations {
     /// The value of `Leadership::current_period` during these observations.
     period: u64,
     ready: ReadyTimes,
+    /// The time for which servers have been on the machine of the applications.
+    beside_applications: ReadyTimes,
     /// The write transactions that were open in the previous round, if that round wanted to transfer the
     /// leadership.
     writers: Option<OpenWriters>,
@@ -198,6 +202,7 @@ impl RoleManagement {
         let Some(mut servers) = self.examine(&self.shared.membership.servers(), time_limit).await else {
             return;
         };
+        self.locate_applications(&servers, seen, clock_ms()).await;
         let mut checked_at = Instant::now();
         // Servers that pass the health check, but could not catch up with the log. They are left out for the
         // rest of this call.
@@ -217,7 +222,7 @@ impl RoleManagement {
             if !is_leading || !configured.iter().map(|server| (server.id, server.role)).eq(roles) {
                 return;
             }
-            let (members, mut fitness) = self.assess(&servers, &unfit, &mut seen.ready);
+            let (members, mut fitness) = self.assess(&servers, &unfit, seen, clock_ms());
             // Raft completes a promotion only when the server has the log, but the health check is older. A
             // new voter that seemed late would be demoted in place of the voter that it should replace.
             for (member, fitness) in members.iter().zip(&mut fitness) {
@@ -237,7 +242,8 @@ impl RoleManagement {
                 }
                 Some(RoleStep::Transfer(id) | RoleStep::ReplaceLeader(id)) => {
                     let outdated = self.until_outdated(&configured, &servers);
-                    return self.move_leadership(id, earlier_writers, seen, outdated).await;
+                    let reason = transfer_reason(&members, own, id);
+                    return self.move_leadership(id, reason, earlier_writers, seen, outdated).await;
                 }
             };
             has_changed = true;
@@ -305,14 +311,31 @@ impl RoleManagement {
         Some(())
     }
 
+    /// Records which servers are on the machine of the applications. Leaves out servers that run C dqlite,
+    /// because an application's link file or mount does not work with such a leader.
+    async fn locate_applications(
+        &self,
+        servers: &[ExaminedServer],
+        seen: &mut LeaderObservations,
+        now_ms: u64,
+    ) {
+        let NodeHandles { records, membership, .. } = &self.shared;
+        let holders = records.sessions.lock_holders();
+        let beside = servers_beside(&holders, &membership.servers(), membership.own_id()).await;
+        let able = servers.iter().filter(|server| server.report != SelfReport::ASSUMED);
+        let ids = able.map(|server| server.checked.id).filter(|id| beside.contains(id));
+        seen.beside_applications.observe(ids, now_ms);
+    }
+
     /// Converts the result of a health check to the input of the rules, without the servers in `unfit`.
     fn assess(
         &self,
         servers: &[ExaminedServer],
         unfit: &[ServerId],
-        ready: &mut ReadyTimes,
+        seen: &mut LeaderObservations,
+        now_ms: u64,
     ) -> (Vec<CheckedServer>, Vec<Fitness>) {
-        let now_ms = clock_ms();
+        let LeaderObservations { ready, beside_applications, .. } = seen;
         let view = self.shared.records.view();
         let history = self.settings.exchange.history();
         let servers = servers.iter().filter(|server| !unfit.contains(&server.checked.id));
@@ -321,7 +344,12 @@ impl RoleManagement {
         let assess = |server: &ExaminedServer| {
             let ExaminedServer { checked, report } = server;
             let ready_ms = ready.ready_ms(checked.id, now_ms).map(|seen_ms| seen_ms.min(report.uptime_ms));
-            (checked.clone(), server.fitness(&view, now_ms, history.fitness(checked.id, ready_ms, now_ms)))
+            let beside_ms = ready_ms.min(beside_applications.ready_ms(checked.id, now_ms));
+            let allowed = Fitness {
+                is_beside_applications: history.fitness(checked.id, beside_ms, now_ms).may_lead,
+                ..history.fitness(checked.id, ready_ms, now_ms)
+            };
+            (checked.clone(), server.fitness(&view, now_ms, allowed))
         };
         servers.map(assess).unzip()
     }
@@ -350,6 +378,7 @@ impl RoleManagement {
     async fn move_leadership(
         &self,
         id: ServerId,
+        reason: &str,
         earlier_writers: Option<OpenWriters>,
         seen: &mut LeaderObservations,
         outdated: impl Future<Output = ()>,
@@ -385,7 +414,7 @@ impl RoleManagement {
             seen.failed_pause = Some((Instant::now(), wait.min(PAUSE_RETRY_MAX)));
             return;
         };
-        self.transfer(id, "which has a lower weight").await;
+        self.transfer(id, reason).await;
     }
 
     async fn transfer(&self, id: ServerId, reason: &str) {
@@ -400,11 +429,24 @@ impl RoleManagement {
     }
 }
 
+/// Returns the words for the journal on why the server `to` is a better leader than the server `from`.
+fn transfer_reason(members: &[CheckedServer], from: ServerId, to: ServerId) -> &'static str {
+    let weight = |id| Some(members.iter().find(|member| member.id == id)?.online?.weight);
+    if weight(to) < weight(from) {
+        "which has a lower weight"
+    } else {
+        "which is on the application's machine"
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::testing::{FakeCluster, pass, set_leader};
+    use crate::config::LEADER_STEADY_MS;
+    use crate::db::{ClientState, DatabaseConnection};
+    use crate::node::testing::{FakeCluster, configuration, pass, set_leader};
     use crate::raft::RaftRole::{Spare, Voter};
+    use dqlite_protocol::lock_database::{RENEW, lock_database_of};
 
     /// Starts role management on server 1.
     fn manage(cluster: &Arc<FakeCluster>) -> Arc<RoleSettings> {
@@ -419,6 +461,55 @@ mod tests {
     async fn pass_rounds() {
         for _ in 0..3 {
             pass(Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn the_leadership_follows_the_newest_holder_of_a_lock_after_a_while_but_not_to_c_dqlite() {
+        let cluster = FakeCluster::new(&[Voter; 4], 1, 0, 0);
+        let shared = cluster.shared();
+        let mut numeric = configuration(&[Voter; 4]);
+        numeric.servers.iter_mut().for_each(|server| server.address = format!("10.0.0.{}:1", server.id));
+        let examine = |&ConfiguredServer { id, role, .. }| ExaminedServer {
+            checked: CheckedServer { id, role, online: Some(rules::RoleMetadata::default()) },
+            report: match id.0 {
+                4 => SelfReport::ASSUMED,
+                _ => SelfReport { uptime_ms: 1 << 40, ..SelfReport::ASSUMED },
+            },
+        };
+        let servers: Vec<_> = numeric.servers.iter().map(examine).collect();
+        shared.membership.set_configuration(numeric);
+        let poller = Arc::new(HealthChecker::new(ServerId(1), cluster.connect(), Arc::default()));
+        let management = RoleManagement { shared: shared.clone(), settings: Arc::default(), poller };
+        let connect = |address: &str, sql: &str| {
+            let name = lock_database_of("shop").into();
+            let client = Arc::new(|| ClientState::Waiting);
+            let connection = DatabaseConnection::open(&shared.resources, &name, client).unwrap();
+            let session = shared.records.begin_session(address, None);
+            session.open_sql(&name, connection.progress(), connection.transaction());
+            session.note_prepared(sql.as_bytes());
+            session
+        };
+        let mut seen = LeaderObservations::default();
+        let mut now_ms = 0;
+        let mut steps_before_and_after_the_wait = async || {
+            let mut steps = Vec::new();
+            for pause_ms in [1, LEADER_STEADY_MS - 1, 1] {
+                now_ms += pause_ms;
+                management.locate_applications(&servers, &mut seen, now_ms).await;
+                let (members, fitness) = management.assess(&servers, &[], &mut seen, now_ms);
+                let targets = Targets { voters: 4, standbys: 0 };
+                steps.push(rules::next_step(&members, &fitness, targets, ServerId(1)));
+            }
+            steps
+        };
+        let transfer = |id| Some(RoleStep::Transfer(ServerId(id)));
+        let _waiter = connect("10.0.0.3:7", "SELECT token FROM holder");
+        assert_eq!(steps_before_and_after_the_wait().await, [None; 3]);
+        let mut holders = Vec::new();
+        for (machine, step) in [(2, transfer(2)), (3, transfer(3)), (4, None), (1, None)] {
+            holders.push(connect(&format!("10.0.0.{machine}:8"), RENEW));
+            assert_eq!(steps_before_and_after_the_wait().await, [None, None, step], "{machine}");
         }
     }
 

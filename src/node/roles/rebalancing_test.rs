@@ -16,6 +16,7 @@ const FIT: Fitness = Fitness {
     may_lead: true,
     may_lead_as_second_choice: true,
     is_chosen_leader: false,
+    is_beside_applications: false,
 };
 const LOADING: Fitness = Fitness { is_ready: false, is_loading: true, ..FIT };
 const FULL: Fitness = Fitness { is_ready: false, has_full_disk: true, ..FIT };
@@ -157,6 +158,22 @@ fn nothing_moves_to_a_server_that_is_unready_withdrawn_or_in_its_backoff() {
     for members in [&leader, &replaced] {
         assert_eq!(first_step(members, 0, Fitness { is_chosen_leader: true, ..FIT }), None);
     }
+}
+
+#[test]
+fn the_leadership_goes_to_the_voter_beside_the_applications_unless_the_operator_prefers_another() {
+    let beside = Fitness { is_beside_applications: true, ..FIT };
+    let voters = |weights: [u64; 3]| cluster(&weights.map(|weight| (Voter, 0, weight)));
+    let transfer = |id| Some(RoleStep::Transfer(ServerId(id)));
+    for (weights, step) in
+        [([0, 0, 0], transfer(2)), ([5, 1, 1], transfer(2)), ([1, 0, 1], transfer(1)), ([0, 1, 1], None)]
+    {
+        assert_eq!(first_step(&voters(weights), 2, beside), step, "{weights:?}");
+    }
+    let chosen = Fitness { is_chosen_leader: true, ..FIT };
+    assert_eq!(next_step(&voters([0; 3]), &[chosen, FIT, beside], THREE, ServerId(0)), None);
+    let with_standby = cluster(&[(Voter, 0, 0), (Voter, 0, 0), (Voter, 0, 0), (Standby, 0, 0)]);
+    assert_eq!(first_step(&with_standby, 3, beside), None);
 }
 
 #[test]

@@ -53,6 +53,7 @@
 //! 3. A server replaces a voter with a higher weight, if the voters are then spread as evenly as before.
 //! 4. A spare replaces a stand-by whose domain has at least two stand-bys more than the spare's own domain.
 //! 5. The leadership goes to the voter with the lowest weight, if that is lower than the leader's weight.
+//!    Of two equal weights, that of a server beside the applications counts as lower.
 //! 6. Rule 3 applies to the leader itself, whose replacement gets both a vote and the leadership.
 //!
 //! A replacement is only a promotion. The cluster then has one voter or stand-by too many, and the plan
@@ -152,6 +153,9 @@ pub struct Fitness {
     pub may_lead_as_second_choice: bool,
     /// Whether an operator has recently made the server the leader, so that its weight does not matter.
     pub is_chosen_leader: bool,
+    /// Whether the server has been on the machine of the applications for long enough to get the leadership
+    /// for that reason. Never set for a server on the leader's machine.
+    pub is_beside_applications: bool,
 }
 
 /// The state of an online server, as the first criterion for a vote or the leadership. The best comes first.
@@ -540,12 +544,15 @@ impl Placement<'_> {
         })
     }
 
-    /// Returns the step that gives the leadership to a server with a lower weight.
+    /// Returns the step that gives the leadership to a server with a lower weight, or to a voter with the
+    /// same weight that is beside the applications.
     fn better_leader(&self) -> Option<RoleStep> {
         if self.fitness[self.leader].is_chosen_leader {
             return None;
         }
-        let weight = |position: usize| self.metadata(position).weight;
+        let weight = |position: usize| {
+            (self.metadata(position).weight, !self.fitness[position].is_beside_applications)
+        };
         let may_lead =
             |position: usize| self.fitness[position].may_lead && weight(position) < weight(self.leader);
         let voters = || self.available().filter(|&position| self.members[position].role == RaftRole::Voter);

@@ -15,6 +15,7 @@
 use std::time::Duration;
 
 use dqlite::Value::{self, Integer, Null, Text};
+use dqlite::tooling::lock_database::RENEW;
 
 use super::rules::LockChange;
 use crate::cluster::locks::{IS_SILENT, Instance};
@@ -68,11 +69,7 @@ impl ContenderIdentity {
                 "UPDATE holder SET version = random(), is_warned = 1 WHERE version = ?",
                 vec![Integer(version)],
             ),
-            LockChange::Renew => (
-                "UPDATE holder SET version = random(), is_warned = 0, seen_s = strftime('%s') \
-                 WHERE token = ?",
-                vec![Integer(self.token)],
-            ),
+            LockChange::Renew => (RENEW, vec![Integer(self.token)]),
             LockChange::Release(token) => ("DELETE FROM holder WHERE token = ?", vec![Integer(token)]),
         };
         (sql.into(), values)

@@ -604,6 +604,7 @@ impl GatewaySession {
             Request::Patience { wait_ms } => self.set_max_wait(wait_ms),
             Request::Prepare { db, sql, schema } => {
                 let prepared = self.sql_connection(db)?.prepare(&sql, schema == Schema::V1).await?;
+                self.activity.note_prepared(&sql);
                 let tail_offset = prepared.tail_offset as u64;
                 let stmt = Stmt { db: 0, id: prepared.id, params: prepared.parameters, tail_offset };
                 response::stmt(&mut self.out, schema, stmt);

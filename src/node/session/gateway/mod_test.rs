@@ -559,3 +559,19 @@ async fn a_server_with_an_endless_address_is_disconnected() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_client_that_prepares_the_renewal_of_a_lock_counts_as_its_holder() {
+    use dqlite_protocol::lock_database::{RENEW, SCHEMA, lock_database_of};
+    let node = NodeWithoutRaft::new(&VOTERS);
+    node.set_leader(1);
+    for (name, holders) in [("shop".into(), 0), (lock_database_of("shop"), 1)] {
+        let mut client = node.connect(DescriptorHeadroom::Ample).await;
+        client.call(Request::Open { name: name.into(), flags: 0, vfs: Bytes::new() }).await.unwrap();
+        client.exec(SCHEMA[0]).await.unwrap();
+        for (sql, holders) in [("SELECT token FROM holder", 0), (RENEW, holders)] {
+            client.call(Request::Prepare { db: 0, sql: sql.into(), schema: Schema::V0 }).await.unwrap();
+            assert_eq!(node.gateway.records.sessions.lock_holders().len(), holders, "{sql}");
+        }
+    }
+}
