@@ -49,11 +49,12 @@ pub const FIRST_SCRUB_DELAY: std::time::Duration = std::time::Duration::from_sec
 pub const FIRST_SCRUB_PAUSE: std::time::Duration = std::time::Duration::from_millis(200);
 
 /// Number of freed bytes at which memory is returned to the operating system. The amount must be freed by the
-/// databases at once, or by SQLite within [`RETURN_MEMORY_PERIOD_MS`]. An ordinary checkpoint frees far less,
+/// databases at once, or by SQLite within [`HOUSEKEEPING_PERIOD_MS`]. An ordinary checkpoint frees far less,
 /// and that memory is soon needed again.
 pub const RETURNED_BYTES_MIN: usize = 16 << 20;
-/// Interval at which a node checks whether it can return freed memory, in milliseconds.
-pub const RETURN_MEMORY_PERIOD_MS: u64 = 1000;
+/// Interval of the periodic checks of a node that is not idle, in milliseconds. One of them is whether the
+/// node can return freed memory.
+pub const HOUSEKEEPING_PERIOD_MS: u64 = 1000;
 
 /// Default duration of one pass of the scrub, in milliseconds: a day. The scrub rereads the files of a
 /// running node, and so finds a damaged file within this time.

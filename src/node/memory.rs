@@ -13,10 +13,9 @@
 //! [disk mode]: ../../docs/internals/glossary.md#disk-mode
 
 use super::fault::FailStop;
-use crate::config::{
-    DISK_FULL_RETRY_MS, PAGE_SIZE, PINNED_PAGES_MAX, RETURN_MEMORY_PERIOD_MS, RETURNED_BYTES_MIN,
-    SHORT_ADDRESSES,
-};
+use super::housekeeping::ACTIVE_ROUNDS;
+use super::report::NodeRecords;
+use crate::config::{DISK_FULL_RETRY_MS, PAGE_SIZE, PINNED_PAGES_MAX, RETURNED_BYTES_MIN, SHORT_ADDRESSES};
 use crate::db::{DatabaseRegistry, Reserve};
 use crate::memory_budget::MemoryPool;
 use crate::vfs::Vfs;
@@ -28,11 +27,12 @@ use std::time::{Duration, Instant};
 /// 5 KiB.
 const RETURNED_SESSIONS_MIN: usize = 256;
 /// Longest pause between two attempts of an idle process to return memory, when the attempts do not help. The
-/// unit is [`RETURN_MEMORY_PERIOD_MS`].
+/// unit, a *period*, is a round of [`housekeeping`](super::housekeeping).
 const RETURN_PAUSE_PERIODS_MAX: u32 = 8;
 /// Number of periods without a statement after which memory is returned in any case. The runtime's extra
 /// threads exit after ten idle seconds, and free their memory only then.
 const LAST_RETURN_PERIODS: u32 = 15;
+const _: () = assert!(LAST_RETURN_PERIODS < ACTIVE_ROUNDS);
 /// Number of periods with writes after which memory is returned, even if no counter shows that much was
 /// freed. Otherwise short-lived buffers would touch one free range after another, and the process would grow
 /// back to its old peak.
@@ -53,19 +53,21 @@ pub fn old_pages_limit(budget: Option<u64>) -> u64 {
     size.clamp(OLD_PAGES_SIZE_MIN, u64::from(PINNED_PAGES_MAX) * PAGE_SIZE as u64)
 }
 
-/// Checks every [`RETURN_MEMORY_PERIOD_MS`] whether freed memory should be returned to the operating system,
+/// Checks in each round of housekeeping whether freed memory should be returned to the operating system,
 /// and returns it. Runs until the node stops.
 pub async fn return_freed_memory(
     reserve: Arc<Reserve>,
     registry: Arc<DatabaseRegistry>,
+    records: Arc<NodeRecords>,
     fence: Arc<FailStop>,
 ) {
     let vfs = registry.vfs();
+    let housekeeping = &records.housekeeping;
     let mut peak_used = 0;
     let mut idle = IdleReturn::default();
     let mut sweep = Sweep::default();
     loop {
-        pause().await;
+        housekeeping.next_round().await;
         vfs.histories().expire(Instant::now());
         fence.guard("for freed memory", || {
             registry.refresh_shown_size_limits();
@@ -76,13 +78,18 @@ pub async fn return_freed_memory(
             idle.returned(resident_bytes());
         }
         let for_readers = vfs.histories().memory() as u64 + vfs.histories().old_pages().size();
+        if for_readers > 0 {
+            // This memory expires after a number of rounds.
+            housekeeping.note_activity();
+        }
         let for_clients = sqlite::memory_used() + vfs.memory_budget().used(MemoryPool::Buffers);
         let used = vfs.growth_limit().pages() * PAGE_SIZE as u64 + for_readers + for_clients;
         peak_used = peak_used.max(used);
         let is_much_freed = vfs::take_many_freed() || peak_used - used >= RETURNED_BYTES_MIN as u64;
         if is_much_freed || sweep.busy_runs >= BUSY_RETURN_PERIODS {
             // Wait for one more period, because the code that has freed memory may still be freeing more.
-            pause().await;
+            housekeeping.note_activity();
+            housekeeping.next_round().await;
             vfs::return_memory();
             peak_used = used;
             sweep.busy_runs = 0;
@@ -223,10 +230,6 @@ fn resident_bytes() -> usize {
     let pages = std::fs::read_to_string("/proc/self/statm");
     let pages = pages.ok().and_then(|text| text.split(' ').nth(1)?.parse::<usize>().ok());
     pages.unwrap_or(0) * rustix::param::page_size()
-}
-
-async fn pause() {
-    tokio::time::sleep(Duration::from_millis(RETURN_MEMORY_PERIOD_MS)).await;
 }
 
 #[cfg(test)]

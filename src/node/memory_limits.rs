@@ -30,9 +30,10 @@ use crate::wire::address_change::MoveAction;
 use crate::wire::request::{Request, ServerIdAndAddress};
 use crate::wire::response::Response;
 
-/// Interval at which both tasks check whether they have work.
+/// Interval at which [`ask_servers`] checks whether it has work.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Number of periods after which the memory is measured even if this node has not used more of it.
+/// Number of periods of housekeeping after which the memory is measured even if this node has not used more
+/// of it.
 const IDLE_PERIODS: u32 = 10;
 /// Number of periods without a shortage after which the next shortage is logged again.
 const CALM_PERIODS: u32 = 60;
@@ -92,9 +93,9 @@ pub async fn watch_memory(
     let mut idle_periods = 0;
     let mut calm_periods = CALM_PERIODS;
     loop {
-        sleep(PERIOD).await;
+        let periods = records.housekeeping.next_round().await;
         let usage = (vfs.growth_limit().pages(), vfs.memory_budget().used(MemoryPool::Buffers));
-        idle_periods += 1;
+        idle_periods += periods;
         if usage != last_usage || calm_periods == 0 || idle_periods >= IDLE_PERIODS {
             measure(&vfs, limits_buffers);
             last_usage = usage;
@@ -105,8 +106,9 @@ pub async fn watch_memory(
                 records.journal.warn(format!("memory is short: {shortage}"));
             }
             calm_periods = 0;
+            records.housekeeping.note_activity();
         } else {
-            calm_periods = calm_periods.saturating_add(1);
+            calm_periods = calm_periods.saturating_add(periods);
         }
     }
 }

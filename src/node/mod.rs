@@ -34,6 +34,7 @@
 //! | `plain_text` | refuses a start without TLS where nobody has asked for that |
 //! | `memory_limits` | derives limits from the memory of this node and of the other servers |
 //! | `memory`, `memory_pressure` | return freed memory to the system; limit the memory used for clients |
+//! | `housekeeping` | times the periodic checks, so that they seldom wake an idle node |
 //! | `fault` | halts the node, but not the process, after a panic or a disk failure |
 //!
 //! # Threads
@@ -84,6 +85,7 @@ mod fault;
 pub mod follower_reads;
 mod foreign_log;
 mod healing;
+mod housekeeping;
 mod id;
 mod joint_stop;
 mod loading;

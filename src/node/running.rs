@@ -172,7 +172,7 @@ impl NodeThreads {
         let NodeHandles { resources, membership, records, fence, orders, log, .. } = shared;
         let statements = StatementsGuard(resources.clone());
         clients.spawn(resources.turns.reserve.clone().watch());
-        clients.spawn(resources.watchdog.clone().run());
+        clients.spawn(interrupt_stuck_calls(resources.clone(), records.clone()));
         records.journal.info(format!("clients and servers can connect to {}", socket.address()));
         let gateway = Gateway {
             resources: resources.clone(),
@@ -349,14 +349,17 @@ fn membership(
     Ok(Arc::new(membership))
 }
 
-/// Starts the reports that must work while the directory is being loaded: the log lines about progress, and
-/// the HTTP endpoint for metrics and health checks, if a socket was bound for it.
+/// Starts the reports that must work while the directory is being loaded: the log lines about progress, with
+/// the timer of housekeeping that they need, and the HTTP endpoint for metrics and health checks, if a socket
+/// was bound for it.
 fn begin_reports(
     clients: &Runtime,
     settings: &NodeSettings,
     socket: Option<&BoundSocket>,
     records: &Arc<NodeRecords>,
 ) -> Result<Arc<HttpEndpoint>, Error> {
+    let timer = records.clone();
+    clients.spawn(async move { timer.housekeeping.run().await });
     clients.spawn(report::progress::log_progress(records.clone(), settings.progress_lines.clone()));
     let endpoint = Arc::new(HttpEndpoint::new(records.clone()));
     if let Some(socket) = socket {
@@ -407,7 +410,12 @@ fn manage_memory(node: &RawNode, settings: &NodeSettings, clients: &Runtime, sha
     node.vfs.histories().old_pages().lower_limit(memory::old_pages_limit(settings.memory_budget));
     vfs::limit_free_memory();
     let reserve = resources.turns.reserve.clone();
-    clients.spawn(memory::return_freed_memory(reserve, resources.registry.clone(), fence.clone()));
+    clients.spawn(memory::return_freed_memory(
+        reserve,
+        resources.registry.clone(),
+        shared.records.clone(),
+        fence.clone(),
+    ));
     if settings.disk_mode {
         clients.spawn(memory::move_pages(node.vfs.clone(), fence.clone()));
     }
@@ -419,6 +427,16 @@ fn manage_memory(node: &RawNode, settings: &NodeSettings, clients: &Runtime, sha
     if defaults.limits_growth {
         node.vfs.growth_limit().enforce();
         clients.spawn(memory_limits::ask_servers(shared.for_task()));
+    }
+}
+
+/// Lets the watchdog inspect the SQL connections in each round of housekeeping. Never returns.
+async fn interrupt_stuck_calls(resources: Arc<Resources>, records: Arc<NodeRecords>) {
+    loop {
+        records.housekeeping.next_round().await;
+        if resources.watchdog.inspect() {
+            records.housekeeping.note_activity();
+        }
     }
 }
 
@@ -729,6 +747,7 @@ async fn accept_clients(
     let mut is_crowded = false;
     let mut peak = memory::SessionPeak::default();
     loop {
+        gateway.records.housekeeping.note_activity();
         if peak.has_fallen(sessions.len()) {
             vfs::note_much_freed();
         }
@@ -778,6 +797,8 @@ async fn serve_encrypted(
 mod tests {
     use super::*;
     use crate::node::ErrorKind;
+    use crate::node::testing::FakeCluster;
+    use crate::raft::RaftRole;
 
     fn start(node: &RawNode, socket: &BoundSocket) -> Result<NodeThreads, Error> {
         let settings = NodeSettings {
@@ -786,6 +807,33 @@ mod tests {
             ..NodeSettings::default()
         };
         NodeThreads::start(node, &settings, socket, None, Connect::Tcp)
+    }
+
+    #[test]
+    fn the_periodic_checks_seldom_wake_an_idle_node() {
+        let wake_ups = Arc::new(AtomicUsize::new(0));
+        let counter = wake_ups.clone();
+        let count = move || {
+            counter.fetch_add(1, Ordering::Relaxed);
+        };
+        let mut builder = runtime::Builder::new_current_thread();
+        let clients = builder.enable_all().start_paused(true).on_thread_unpark(count).build().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let node = RawNode::create(1, "127.0.0.1:1", directory.path()).unwrap();
+        let settings = NodeSettings::default();
+        let shared = clients.block_on(async { FakeCluster::new(&[RaftRole::Voter], 1, 0, 0).shared() });
+        begin_reports(&clients, &settings, None, &shared.records).unwrap();
+        watch_domains(&node, &clients, shared.for_task(), false);
+        manage_memory(&node, &settings, &clients, &shared);
+        clients.spawn(interrupt_stuck_calls(shared.resources.clone(), shared.records.clone()));
+        let count_in = |seconds| {
+            clients.block_on(async { tokio::time::sleep(Duration::from_secs(seconds)).await });
+            wake_ups.swap(0, Ordering::Relaxed)
+        };
+        count_in(60);
+        // Each of the ten rounds counts about four times, because tokio approaches a deadline in steps.
+        let count = count_in(100);
+        assert!((10..50).contains(&count), "{count}");
     }
 
     #[test]

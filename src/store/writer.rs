@@ -54,7 +54,7 @@ use super::snapshot_writer::SnapshotJobs;
 use super::truncate::truncate;
 use super::{OnEvent, StoreEvent};
 use crate::config::{
-    BATCH_ENTRIES_MAX, DISK_FULL_RETRY_MS, HUGE_PAGE_SIZE, LARGE_ALLOCATION, RETURN_MEMORY_PERIOD_MS,
+    BATCH_ENTRIES_MAX, DISK_FULL_RETRY_MS, HOUSEKEEPING_PERIOD_MS, HUGE_PAGE_SIZE, LARGE_ALLOCATION,
 };
 use crate::raft::{Entry, Index, Seq};
 use parking_lot::Mutex;
@@ -196,7 +196,7 @@ impl LogWriter {
     fn serve_all(&mut self) -> Result<(), Error> {
         let mut requests = Vec::new();
         loop {
-            let idle = Duration::from_millis(RETURN_MEMORY_PERIOD_MS);
+            let idle = Duration::from_millis(HOUSEKEEPING_PERIOD_MS);
             if self.blocks.capacity() > LARGE_ALLOCATION && self.queue.stays_empty(idle) {
                 self.blocks.shrink();
             }

@@ -244,8 +244,8 @@ impl Budget {
     }
 
     /// Interrupts the current SQLite call if the watchdog's previous pass already found it, and the request
-    /// must end.
-    pub(super) fn interrupt_if_stuck(&self) {
+    /// must end. Returns whether there is a current call.
+    pub(super) fn interrupt_if_stuck(&self) -> bool {
         // While this lock is held, the session cannot return from its call. So the session does not read the
         // socket while `must_end` inspects it, and the interrupt cannot hit a later call.
         let mut call = self.call.lock();
@@ -256,8 +256,10 @@ impl Budget {
                     interrupter.interrupt();
                 }
             }
-            SqliteCallState::Seen | SqliteCallState::None => {}
+            SqliteCallState::Seen => {}
+            SqliteCallState::None => return false,
         }
+        true
     }
 
     /// Like [`Budget::call`], for a call that ends a statement. Such a call must never fail for lack of a

@@ -8,16 +8,12 @@
 //! lost the leadership, the locks of that transaction would keep it from applying the new leader's changes.
 //!
 //! Such instructions do check the flag that `sqlite3_interrupt` sets, but another thread has to set it. The
-//! watchdog is a task that inspects all connections once a second. If two consecutive inspections find a
+//! watchdog inspects all connections of a busy node once a second. If two consecutive inspections find a
 //! connection in the same SQLite call, and the statement should end, the watchdog calls `sqlite3_interrupt`.
 
 use super::budget::Budget;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
-
-/// The time between two passes over all connections. A call counts as stuck if two passes find it.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The list of a node's SQL connections, each represented by its [`Budget`].
 #[derive(Default)]
@@ -33,14 +29,14 @@ impl Watchdog {
         all.push(Arc::downgrade(budget));
     }
 
-    /// Inspects all connections every [`LOOK_INTERVAL`]. Never returns.
-    pub async fn run(self: Arc<Watchdog>) {
-        loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
-            let all = self.0.lock().clone();
-            for budget in all.iter().filter_map(Weak::upgrade) {
-                budget.interrupt_if_stuck();
-            }
+    /// Inspects all connections, and returns whether any of them is in a call to SQLite. Must be called once
+    /// a second while there is such a call.
+    pub fn inspect(&self) -> bool {
+        let all = self.0.lock().clone();
+        let mut has_calls = false;
+        for budget in all.iter().filter_map(Weak::upgrade) {
+            has_calls |= budget.interrupt_if_stuck();
         }
+        has_calls
     }
 }

@@ -413,11 +413,9 @@ impl Driver {
         }
         let core = self.replica.core();
         let is_preloaded = self.replica.preloaded().is_some();
-        self.ports.watcher.refresh(core, is_preloaded, Time(now_ms), &self.ports.peers, &self.sources.log);
-        if self.is_on_hold {
-            self.ports.watcher.forget_deadline();
-        }
         let deadline = if self.is_on_hold { None } else { deadline };
+        let NodePorts { watcher, peers, .. } = &mut self.ports;
+        watcher.refresh(core, deadline, is_preloaded, Time(now_ms), peers, &self.sources.log);
         let deadline = deadline.map(|Time(ms)| Duration::from_millis(ms.saturating_sub(now_ms)));
         let retry = retry.then_some(Duration::from_millis(APPLY_RETRY_MS));
         let sources = &mut self.sources;

@@ -63,7 +63,10 @@ pub async fn watch_domains(shared: NodeHandles, checker: HealthChecker, is_wante
             role.is_none_or(|role| role == RaftRole::Spare) || shared.records.polled_cluster().is_some();
         if is_spare || !is_wanted() {
             shared.records.failure_domains.lock().clear();
-        } else if let Ok(checked) = checker.poll(&shared.membership.servers()).await {
+            shared.records.housekeeping.next_round().await;
+            continue;
+        }
+        if let Ok(checked) = checker.poll(&shared.membership.servers()).await {
             let mut domains = shared.records.failure_domains.lock();
             domains.retain(|id, _| checked.iter().any(|server| server.id == *id));
             for server in checked {

@@ -67,6 +67,7 @@ use crate::config::HANDOVER_WAIT_MS;
 use crate::memory_budget::MemoryPool;
 use crate::net::stream::ShownCertificate;
 use crate::net::tls::Tls;
+use crate::node::housekeeping::Housekeeping;
 use crate::raft::ServerId;
 use backups::Backups;
 use damage::DamageHistory;
@@ -87,6 +88,8 @@ pub struct NodeRecords {
     pub damage: DamageHistory,
     /// Open client connections.
     pub sessions: Arc<Sessions>,
+    /// Timer of the periodic checks, to which the threads report their activity.
+    pub housekeeping: Housekeeping,
     /// Age of the newest backup of each database.
     pub backups: Backups,
     /// TLS configuration of the node, if it uses TLS.
@@ -179,8 +182,12 @@ impl NodeRecords {
 
     /// Replaces the published state of the Raft thread.
     fn publish(&self, view: RaftView) {
+        let indexes = (view.last_index, view.applied_index);
         let view = Arc::new(view);
         let before = std::mem::replace(&mut *self.view.lock(), view);
+        if indexes != (before.last_index, before.applied_index) {
+            self.housekeeping.note_activity();
+        }
         // Free the old view only after the lock has been released.
         drop(before);
     }

@@ -21,8 +21,9 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-/// Interval between two checks whether anything is loading. Lines are logged at every second check.
-const CHECK_PERIOD: Duration = Duration::from_secs(2);
+/// Time from the round of housekeeping that finds something loading to the lines about it. Together with the
+/// wait for the next round, that gives a line every 4 s.
+const LOGGING_DELAY: Duration = Duration::from_millis(3500);
 /// Silence of the leader after which a server that waits for the leader does not count as loading,
 /// in milliseconds.
 const LEADER_SILENCE_MS_MAX: u64 = 60_000;
@@ -135,6 +136,7 @@ impl NodeRecords {
     pub fn begin_loading(&self, phase: LoadPhase, done: Arc<AtomicU64>, total: u64) -> Arc<ByteMeter> {
         let meter = Arc::new(ByteMeter { phase, done, total });
         *self.meter.lock() = Arc::downgrade(&meter);
+        self.housekeeping.note_activity();
         meter
     }
 
@@ -172,16 +174,17 @@ impl NodeRecords {
     }
 }
 
-/// Logs the progress of all loading that lasts longer than [`CHECK_PERIOD`], until the node stops. The lines
+/// Logs the progress of all loading that lasts longer than [`LOGGING_DELAY`], until the node stops. The lines
 /// also go to `listener`, unless its queue is full. They are not kept in the journal, where they would
 /// displace all other events.
 pub async fn log_progress(records: Arc<NodeRecords>, listener: Option<mpsc::Sender<String>>) {
     loop {
-        sleep(CHECK_PERIOD).await;
+        records.housekeeping.next_round().await;
         if records.progress_lines().is_empty() {
             continue;
         }
-        sleep(CHECK_PERIOD).await;
+        records.housekeeping.note_activity();
+        sleep(LOGGING_DELAY).await;
         for line in records.progress_lines() {
             tracing::info!("{line}");
             if let Some(listener) = &listener {

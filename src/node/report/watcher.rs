@@ -13,7 +13,7 @@
 //! * If an update was skipped, a timer wakes the thread within 500 ms ([`VIEW_DELAY_MS`]) to publish it.
 //!
 //! So the published copy is never more than 500 ms out of date. The timer runs only after a skipped update,
-//! so it does not keep waking an idle Raft thread.
+//! and only if no heartbeat is due by then, so it does not keep waking an idle Raft thread.
 //!
 //! The watcher also records facts that Raft itself does not keep, such as when each server was last heard,
 //! and writes notable events to the node's list of recent events.
@@ -101,12 +101,6 @@ impl Watcher {
                 late_ms / 1000
             ));
         }
-    }
-
-    /// Forgets the Raft core's deadline, because the caller skips it on purpose. Missing the deadline is then
-    /// not reported as a pause.
-    pub fn forget_deadline(&mut self) {
-        self.core_deadline = None;
     }
 
     /// Records whether a recovery has left this server out, with the explanation for the operator.
@@ -255,9 +249,18 @@ impl Watcher {
     /// Publishes the view if that is due, and otherwise starts the timer. Must be called before the Raft
     /// thread waits for an event. The thread must then wait for [`Watcher::delayed`] too.
     /// `is_preloaded` says that the databases are ahead of the core's applied index.
-    pub fn refresh(&mut self, core: &Raft, is_preloaded: bool, now: Time, peers: &Peers, log: &LogSource) {
+    /// `deadline` is the time of the core's next tick, unless the thread skips that tick on purpose.
+    pub fn refresh(
+        &mut self,
+        core: &Raft,
+        deadline: Option<Time>,
+        is_preloaded: bool,
+        now: Time,
+        peers: &Peers,
+        log: &LogSource,
+    ) {
         // A deadline that is already past, such as the first heartbeat to a new server, shows no pause.
-        self.core_deadline = core.deadline().map(|deadline| deadline.max(now));
+        self.core_deadline = deadline.map(|deadline| deadline.max(now));
         self.is_urgent |= self.view.lag != core.follower_lag();
         if core.roll_call_obstacle().is_some_and(|new| Some(new) != self.view.roll_call_obstacle) {
             // The explanation that may have been logged already does not name this obstacle.
@@ -282,7 +285,7 @@ impl Watcher {
             self.records.publish(self.view.clone());
             self.published_at = now;
             self.is_urgent = false;
-        } else {
+        } else if deadline.is_none_or(|deadline| deadline.0 > self.published_at.0 + VIEW_DELAY_MS) {
             self.wake_soon();
         }
     }
@@ -347,9 +350,25 @@ impl Watcher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::testing::configuration;
+    use crate::net::connect::Connect;
+    use crate::node::session::log_reader::LogReader;
+    use crate::node::testing::{configuration, core_options, peer};
     use crate::raft::message::{AppendEntries, TimeoutNow};
     use crate::raft::{Index, RaftRole, Term};
+
+    #[tokio::test]
+    async fn a_skipped_publication_needs_a_timer_only_if_no_tick_comes_in_time() {
+        let core = Raft::new(core_options(), 1);
+        let peers = Peers::new(&peer(1), Connect::Tcp, tokio::runtime::Handle::current(), Arc::new(|_| {}));
+        let (_, log) = LogReader::new();
+        for (deadline, has_timer) in [(Some(1500), false), (Some(1501), true), (None, true)] {
+            let mut watcher = Watcher::default();
+            for now in [1000, 1001] {
+                watcher.refresh(&core, deadline.map(Time), false, Time(now), &peers, &log);
+            }
+            assert_eq!(watcher.timer.is_some(), has_timer, "{deadline:?}");
+        }
+    }
 
     #[test]
     fn a_slow_disk_and_a_pause_of_the_process_are_events_and_not_too_many() {

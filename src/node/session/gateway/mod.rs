@@ -309,6 +309,7 @@ impl GatewaySession {
             self.client.note_interval(interval_us);
         }
         self.activity.begin_request(now);
+        self.gateway.records.housekeeping.note_activity();
         self.count_request(header);
         let is_discarded = (body.len() as u64) < header.body_size();
         if let Some(program) = Program::take(header, &mut body) {
