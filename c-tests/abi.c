@@ -55,7 +55,7 @@ int dqlite_node_describe_last_entry(N, uint64_t *, uint64_t *);
 int dqlite_node_set_snapshot_params_v2(N, unsigned, unsigned, int);
 int dqlite_node_set_busy_timeout(N, unsigned);
 int dqlite_node_set_transaction_timeout(N, unsigned);
-int dqlite_node_set_slow_requests(N, unsigned);
+int dqlite_node_set_slow_requests(N, unsigned, bool);
 int dqlite_node_set_memory_budget(N, uint64_t);
 int dqlite_node_set_quick_failover(N, bool);
 int dqlite_node_set_read_leases(N, bool);

@@ -36,7 +36,7 @@ static void null_arguments_are_misuse(void)
     CHECK(dqlite_node_set_bind_address(NULL, address), DQLITE_MISUSE);
     CHECK(dqlite_node_set_busy_timeout(NULL, 1), DQLITE_MISUSE);
     CHECK(dqlite_node_set_transaction_timeout(NULL, 1), DQLITE_MISUSE);
-    CHECK(dqlite_node_set_slow_requests(NULL, 1), DQLITE_MISUSE);
+    CHECK(dqlite_node_set_slow_requests(NULL, 1, true), DQLITE_MISUSE);
     CHECK(dqlite_node_set_metrics_address(NULL, "127.0.0.1:0"), DQLITE_MISUSE);
     CHECK(dqlite_node_set_tls(NULL, "cluster.crt", "cluster.key"), DQLITE_MISUSE);
     CHECK(dqlite_node_set_tls_access(NULL, "reports", "read-only"), DQLITE_MISUSE);
@@ -236,7 +236,7 @@ static void setters_while_the_node_runs(void)
     CHECK(dqlite_node_set_snapshot_compression(node, false), DQLITE_OK);
     CHECK(dqlite_node_set_busy_timeout(node, 50), DQLITE_OK);
     CHECK(dqlite_node_set_transaction_timeout(node, 60000), DQLITE_OK);
-    CHECK(dqlite_node_set_slow_requests(node, 60000), DQLITE_OK);
+    CHECK(dqlite_node_set_slow_requests(node, 60000, false), DQLITE_OK);
 
     CHECK(dqlite_node_stop(node), DQLITE_OK);
     /* Without use, but accepted: C hosts that set before each start do not check which life it is. */

@@ -544,7 +544,7 @@ static void prepare(struct life *life)
     NODE(life, OK | ERROR, dqlite_node_set_metrics_address, (node, "@"));
     NODE(life, ERROR, dqlite_node_set_tls, (node, "/nowhere/cluster.crt", "/nowhere/cluster.key"));
     NODE(life, MISUSE, dqlite_node_set_tls_access, (node, "reports", "read-only"));
-    NODE(life, OK, dqlite_node_set_slow_requests, (node, below(100)));
+    NODE(life, OK, dqlite_node_set_slow_requests, (node, below(100), chance(50)));
     NODE(life, OK, dqlite_node_set_quick_failover, (node, chance(50)));
     NODE(life, OK, dqlite_node_set_read_leases, (node, chance(50)));
     NODE(life, OK, dqlite_node_set_scrub_period, (node, chance(50) ? 100 : 0));

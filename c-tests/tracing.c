@@ -108,7 +108,7 @@ static void log_requests(struct lines *lines, int level, int requests)
     pthread_mutex_lock(&lines->gate);
     CHECK(dqlite_set_log_func(level, count_line, lines), DQLITE_OK);
     node = start_node(directory("function"), address);
-    CHECK(dqlite_node_set_slow_requests(node, 0), DQLITE_OK);
+    CHECK(dqlite_node_set_slow_requests(node, 0, true), DQLITE_OK);
     CHECK(dqlite_client_open(address, "test", &db), DQLITE_OK);
     while (requests-- > 0)
         CHECK(dqlite_client_exec(db, "SELECT 'secret' WHERE 0"), DQLITE_OK);

@@ -779,7 +779,7 @@ int dqlite_node_set_scrub_period(struct dqlite_node *n,
  *
  * A report says how long the request waited for other writers, for SQLite and for the commit. It appears as
  * a log line and in the table `dqlite_events`, at most once every 10 seconds. It contains the first 200
- * bytes of the SQL text, with `?` in place of each value.
+ * bytes of the SQL text, with `?` in place of each value. `show_sql` has no effect.
  *
  * May be called in any state and from any thread, and takes effect at each client's next request. Returns
  * DQLITE_OK.
@@ -788,7 +788,8 @@ int dqlite_node_set_scrub_period(struct dqlite_node *n,
  */
 DQLITE_API
 int dqlite_node_set_slow_requests(struct dqlite_node *n,
-                                  unsigned int msecs);
+                                  unsigned int msecs,
+                                  bool show_sql);
 
 /**
  * Makes the node serve HTTP on `address` while it runs. `address` is a numeric IP address with a port. The

@@ -621,14 +621,19 @@ pub unsafe extern "C" fn dqlite_node_set_scrub_period(n: *mut NodeHandle, millis
 ///
 /// A report says how long the request waited for other writers, for SQLite and for the commit. It appears as
 /// a log line and in the table `dqlite_events`, at most once every 10 seconds. It contains the first 200
-/// bytes of the SQL text, with `?` in place of each value.
+/// bytes of the SQL text, with `?` in place of each value. `show_sql` has no effect.
 ///
 /// May be called in any state and from any thread, and takes effect at each client's next request. Returns
 /// DQLITE_OK.
 ///
 /// Not in C dqlite.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn dqlite_node_set_slow_requests(n: *mut NodeHandle, msecs: c_uint) -> c_int {
+pub unsafe extern "C" fn dqlite_node_set_slow_requests(
+    n: *mut NodeHandle,
+    msecs: c_uint,
+    show_sql: bool,
+) -> c_int {
+    let _ = show_sql;
     // SAFETY: the module's contract for handles.
     unsafe { set(n, |node| node.set_slow_requests(msecs)) }
 }
