@@ -46,6 +46,8 @@ from table import markdown_table, number
 ROUNDS = int(os.environ.get("BENCH_ROUNDS") or 3)
 SECONDS = float(os.environ.get("BENCH_SECONDS") or 1.2)
 WRITE_SECONDS, IDLE_SECONDS = 3 * SECONDS, 8 * SECONDS
+# A node counts as idle 17 s after its last request.
+REST_SECONDS = 16 * SECONDS
 OTHER_WORKLOAD = os.environ.get("HOSTS_WORKLOAD")
 WORKLOAD = OTHER_WORKLOAD or Path(__file__).parent / "go/hosts/workload.sql"
 OURS, BASE = "this library", "earlier installation"
@@ -180,7 +182,7 @@ def measure_idle(clusters: dict[str, Any], results: Results) -> None:
     """Takes the mean of the leader and its two followers."""
     for library, directory in DIRECTORIES.items():
         results[IDLE, SIZE][library] = [stripped_mb(directory)]
-    time.sleep(SECONDS)
+    time.sleep(REST_SECONDS)
     before = {library: sleeps(cluster) for library, cluster in clusters.items()}
     time.sleep(IDLE_SECONDS)
     for library, cluster in clusters.items():
