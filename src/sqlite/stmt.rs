@@ -45,18 +45,18 @@ pub struct SqliteStatement {
     has_succeeded: Cell<bool>,
 }
 
-/// What a statement can change besides rows.
+/// The kind of a statement, which decides whether the node may cache or repeat it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StatementClass {
-    /// Nothing: it is a query, or an INSERT, UPDATE or DELETE.
+    /// The statement is a query, an INSERT, an UPDATE or a DELETE.
     Rows,
-    /// It is a BEGIN.
+    /// The statement is a BEGIN.
     Begin,
-    /// It is a ROLLBACK, of the transaction or to a savepoint.
+    /// The statement is a ROLLBACK, of the transaction or to a savepoint.
     Rollback,
-    /// It is a COMMIT, SAVEPOINT or RELEASE.
+    /// The statement is a COMMIT, a SAVEPOINT or a RELEASE.
     Control,
-    /// It may change a schema or a setting.
+    /// The statement may change a schema or a setting.
     Other,
 }
 
@@ -206,7 +206,7 @@ impl SqliteStatement {
         }
     }
 
-    /// Returns what this statement can change besides rows.
+    /// Returns the kind of this statement.
     pub fn class(&self) -> StatementClass {
         self.class
     }

@@ -13,7 +13,7 @@ const TEXTS: [&str; 7] = [
     "DELETE FROM t WHERE a = 'y'",
     "INSERT INTO child VALUES (7)",
 ];
-/// What the client that sends them does in between.
+/// The statements that the same client sends between those texts.
 const OWN_CHANGES: [&str; 22] = [
     "BEGIN",
     "BEGIN",
@@ -38,7 +38,7 @@ const OWN_CHANGES: [&str; 22] = [
     "ATTACH '' AS other; CREATE TABLE other.t (attached)",
     "DETACH other",
 ];
-/// What another client does in between.
+/// The statements that another client sends between those texts.
 const OTHER_CHANGES: [&str; 8] = [
     "DROP TABLE t",
     SCHEMA,

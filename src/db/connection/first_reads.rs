@@ -1,4 +1,4 @@
-//! Lets a transaction that has read write, although other clients have committed since its first read.
+//! Allows a transaction's first write although other clients have committed since its first read.
 //!
 //! SQLite refuses such a write with `SQLITE_BUSY_SNAPSHOT`, whatever the others have changed. LXD, Incus and
 //! Juju begin most transactions with a read, so a client would wait for the write lane only to be refused.

@@ -53,7 +53,7 @@
 //! 3. A server replaces a voter with a higher weight, if the voters are then spread as evenly as before.
 //! 4. A spare replaces a stand-by whose domain has at least two stand-bys more than the spare's own domain.
 //! 5. The leadership goes to the voter with the lowest weight, if that is lower than the leader's weight.
-//!    Of two equal weights, that of a server beside the applications counts as lower.
+//!    If the weights are equal, a voter on the machine of the applications is preferred.
 //! 6. Rule 3 applies to the leader itself, whose replacement gets both a vote and the leadership.
 //!
 //! A replacement is only a promotion. The cluster then has one voter or stand-by too many, and the plan
