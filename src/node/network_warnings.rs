@@ -16,6 +16,7 @@ use std::time::{Duration, SystemTime};
 use tokio::runtime::Runtime;
 
 use super::report::NodeRecords;
+use super::threads::SpawnTask;
 use crate::config::TLS_FILES_CHECK_MS;
 use crate::net::advertised::is_wildcard;
 use crate::net::tls::Tls;
@@ -45,7 +46,7 @@ pub fn watch(
                                 start without TLS will not be refused");
     }
     records.tls.get_or_init(|| tls.clone());
-    clients.spawn(follow_rights(tls.clone(), records.clone()));
+    clients.spawn_task(follow_rights(tls.clone(), records.clone()));
     let mut told = None;
     let mut look = move || {
         let warning = tls.warning(SystemTime::now());
@@ -57,7 +58,7 @@ pub fn watch(
         told = warning;
     };
     look();
-    clients.spawn(async move {
+    clients.spawn_task(async move {
         loop {
             tokio::time::sleep(CERTIFICATE_PERIOD).await;
             look();

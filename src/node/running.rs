@@ -49,7 +49,7 @@ use super::settings::NodeSettings;
 use super::shared::NodeHandles;
 use super::status::Observer;
 use super::stopping::{Accepting, Shutdown, Starting};
-use super::threads::{self, ThreadEnd};
+use super::threads::{self, SpawnTask, ThreadEnd};
 use super::{Error, RawNode, Warning};
 use crate::config::{self, CLIENT_THREADS_MAX};
 use crate::db::{self, Resources, Snapshot};
@@ -171,8 +171,8 @@ impl NodeThreads {
         stage_transactions(node, &clients, &shared);
         let NodeHandles { resources, membership, records, fence, orders, log, .. } = shared;
         let statements = StatementsGuard(resources.clone());
-        clients.spawn(resources.turns.reserve.clone().watch());
-        clients.spawn(interrupt_stuck_calls(resources.clone(), records.clone()));
+        clients.spawn_task(resources.turns.reserve.clone().watch());
+        clients.spawn_task(interrupt_stuck_calls(resources.clone(), records.clone()));
         records.journal.info(format!("clients and servers can connect to {}", socket.address()));
         let gateway = Gateway {
             resources: resources.clone(),
@@ -218,7 +218,7 @@ impl NodeThreads {
     pub fn hand_over(&self) -> Arc<ThreadEnd<Result<(), String>>> {
         let (end, guard) = ThreadEnd::with_guard();
         let handover = self.handover.clone();
-        self.shutdown.clients.spawn(async move { guard.finish(handover.run().await) });
+        self.shutdown.clients.spawn_task(async move { guard.finish(handover.run().await) });
         end
     }
 
@@ -287,7 +287,7 @@ fn adopt_databases(
     page_cache::enable_repairs(&pages, node.directory.path().to_owned(), &shared.records);
     if is_from_cache {
         driver.scrub_early();
-        clients.spawn(page_cache::scrub_pages(pages));
+        clients.spawn_task(page_cache::scrub_pages(pages));
     }
     let deadline = Arc::new(OnceLock::new());
     let records = shared.records.clone();
@@ -310,14 +310,14 @@ fn watch_cluster(
 ) {
     let scrub_period = settings.scrub_period;
     let directory = node.directory.path().to_owned();
-    clients.spawn(ReadIndexTask { shared: shared.for_task() }.run());
-    clients.spawn(IdTask { shared: shared.for_task(), file: id_file, scrub_period }.run());
+    clients.spawn_task(ReadIndexTask { shared: shared.for_task() }.run());
+    clients.spawn_task(IdTask { shared: shared.for_task(), file: id_file, scrub_period }.run());
     if settings.defaults.stops_if_left_out {
-        clients.spawn(LeftOutTask { shared: shared.for_task(), directory: directory.clone() }.run());
+        clients.spawn_task(LeftOutTask { shared: shared.for_task(), directory: directory.clone() }.run());
     }
-    clients.spawn(AddressChangeTask { shared: shared.for_task(), directory }.run());
-    clients.spawn(LeaderPolling { shared: shared.for_task() }.run(has_monitor));
-    clients.spawn(report::compare_replicas(shared.for_task(), scrub_period));
+    clients.spawn_task(AddressChangeTask { shared: shared.for_task(), directory }.run());
+    clients.spawn_task(LeaderPolling { shared: shared.for_task() }.run(has_monitor));
+    clients.spawn_task(report::compare_replicas(shared.for_task(), scrub_period));
     watch_domains(node, clients, shared.for_task(), has_monitor);
 }
 
@@ -359,12 +359,13 @@ fn begin_reports(
     records: &Arc<NodeRecords>,
 ) -> Result<Arc<HttpEndpoint>, Error> {
     let timer = records.clone();
-    clients.spawn(async move { timer.housekeeping.run().await });
-    clients.spawn(report::progress::log_progress(records.clone(), settings.progress_lines.clone()));
+    clients.spawn_task(async move { timer.housekeeping.run().await });
+    clients.spawn_task(report::progress::log_progress(records.clone(), settings.progress_lines.clone()));
     let endpoint = Arc::new(HttpEndpoint::new(records.clone()));
     if let Some(socket) = socket {
         let endpoint = endpoint.clone();
-        clients.spawn(http::serve(listen(clients, socket)?, Arc::new(move |path| endpoint.answer(path))));
+        clients
+            .spawn_task(http::serve(listen(clients, socket)?, Arc::new(move |path| endpoint.answer(path))));
     }
     Ok(endpoint)
 }
@@ -406,27 +407,30 @@ fn manage_memory(node: &RawNode, settings: &NodeSettings, clients: &Runtime, sha
     // clients have room to overdraw the pool.
     let heap_limit = half.or_else(|| crate::sqlite::heap_limit().map(|limit| limit / 4 * 3));
     node.vfs.memory_budget().set_heap_limit(heap_limit.unwrap_or(u64::MAX));
-    clients.spawn(super::memory_pressure::relieve(node.vfs.memory_budget().clone(), shared.records.clone()));
+    clients.spawn_task(super::memory_pressure::relieve(
+        node.vfs.memory_budget().clone(),
+        shared.records.clone(),
+    ));
     node.vfs.histories().old_pages().lower_limit(memory::old_pages_limit(settings.memory_budget));
     vfs::limit_free_memory();
     let reserve = resources.turns.reserve.clone();
-    clients.spawn(memory::return_freed_memory(
+    clients.spawn_task(memory::return_freed_memory(
         reserve,
         resources.registry.clone(),
         shared.records.clone(),
         fence.clone(),
     ));
     if settings.disk_mode {
-        clients.spawn(memory::move_pages(node.vfs.clone(), fence.clone()));
+        clients.spawn_task(memory::move_pages(node.vfs.clone(), fence.clone()));
     }
     let defaults = settings.defaults;
     let limits_buffers = defaults.limits_growth && half.is_none();
     memory_limits::measure(&node.vfs, limits_buffers);
     let records = shared.records.clone();
-    clients.spawn(memory_limits::watch_memory(node.vfs.clone(), records, defaults, limits_buffers));
+    clients.spawn_task(memory_limits::watch_memory(node.vfs.clone(), records, defaults, limits_buffers));
     if defaults.limits_growth {
         node.vfs.growth_limit().enforce();
-        clients.spawn(memory_limits::ask_servers(shared.for_task()));
+        clients.spawn_task(memory_limits::ask_servers(shared.for_task()));
     }
 }
 
@@ -447,9 +451,9 @@ fn stage_transactions(node: &RawNode, clients: &Runtime, shared: &NodeHandles) {
     let asker = shared.for_task();
     let has_room: db::AskForRoom = Box::new(move |pages| Box::pin(quorum_has_room(asker.clone(), pages)));
     let staging = shared.resources.clone().stage_transactions_asking(config::UNSTAGED_PAGES_MAX, has_room);
-    let task = clients.spawn(staging);
+    let task = clients.spawn_task(staging);
     let fence = shared.fence.clone();
-    clients.spawn(async move {
+    clients.spawn_task(async move {
         if task.await.is_err_and(|error| error.is_panic()) {
             fence.raise("internal error while staging a transaction".into());
         }
@@ -469,7 +473,7 @@ fn watch_domains(node: &RawNode, clients: &Runtime, shared: NodeHandles, has_mon
     let hints = node.hints.clone();
     let is_wanted =
         move || has_monitor || (own.lock().failure_domain != 0 && !hints.all_addresses().is_empty());
-    clients.spawn(report::failure_domains::watch_domains(shared, checker, is_wanted));
+    clients.spawn_task(report::failure_domains::watch_domains(shared, checker, is_wanted));
 }
 
 /// Starts the task for role management. Returns the [`Handover`], which shares that task's settings so that
@@ -480,7 +484,7 @@ fn manage_roles(node: &RawNode, clients: &Runtime, shared: NodeHandles) -> Arc<H
     let poller = Arc::new(poller.within(shared.membership.clone()));
     let management =
         RoleManagement { shared: shared.clone(), settings: settings.clone(), poller: poller.clone() };
-    clients.spawn(management.run());
+    clients.spawn_task(management.run());
     Arc::new(Handover { shared, id: node.id, settings, poller, running: Default::default() })
 }
 

@@ -16,9 +16,12 @@
 use parking_lot::{Condvar, Mutex};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io, thread};
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
 
 /// Largest number of checks whether the kernel has removed the exited test threads. The kernel needs only
 /// microseconds.
@@ -65,6 +68,19 @@ pub fn run_outside_runtime<T: Send>(name: &str, body: impl FnOnce() -> T + Send)
         let thread = thread::Builder::new().name(name.into()).spawn_scoped(scope, body)?;
         Ok(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })
+}
+
+/// Starts the background tasks of a node.
+pub trait SpawnTask {
+    /// Like [`Runtime::spawn`], but boxes the task. Otherwise tokio's code for running a task, which takes
+    /// about 5 KB, would be compiled once more for each type of task.
+    fn spawn_task(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()>;
+}
+
+impl SpawnTask for Runtime {
+    fn spawn_task(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+        self.spawn(Box::pin(task) as Pin<Box<dyn Future<Output = ()> + Send>>)
+    }
 }
 
 /// Outcome of [`run_with_timeout`].

@@ -184,7 +184,7 @@ struct PreparedText {
     /// The result columns of the statement's last execution as a query.
     columns: ResultColumns,
     /// Set if the statement may go into the cache when the client frees it.
-    ticket: Option<CacheTicket>,
+    ticket: Option<Box<CacheTicket>>,
 }
 
 /// The connection of one SQL client to a database. Its parts must be closed in a certain order, which its

@@ -26,8 +26,7 @@ use twox_hash::XxHash3_64;
 
 /// How much of the shape of a running request operators can see, in bytes.
 const SQL_SHOWN_SIZE_MAX: usize = 200;
-/// The number of slots in a connection's cache of statement totals. A hit avoids the lock of the node-wide
-/// table.
+/// The number of slots in a [`RecentTotals`].
 const RECENT_TEXTS: usize = 32;
 
 /// The activity of a request at a given moment. A request is always in exactly one stage, so its stage times
@@ -131,9 +130,27 @@ struct CurrentStatement {
     client: ClientName,
     /// The client's total time with a write lock, including databases that the client had open earlier.
     write_lock_ns: Arc<AtomicU64>,
-    /// A direct-mapped cache of the totals of recent statements. Each slot has the hash of a normalized
-    /// statement text, and the totals for that text.
-    recent: Vec<Option<(u64, Arc<Totals>)>>,
+    /// Finds the totals of a text that repeats, without computing its shape.
+    by_text: RecentTotals,
+    /// A text that contains its values seldom repeats, but its shape does. A hit here avoids the lock of the
+    /// node-wide table.
+    by_shape: RecentTotals,
+}
+
+/// A direct-mapped cache of the totals of recent statements, each with the hash of its key.
+#[derive(Default)]
+struct RecentTotals(Vec<Option<(u64, Arc<Totals>)>>);
+
+impl RecentTotals {
+    /// Returns the totals for `hash`. If the cache does not have them, takes them from `find`.
+    fn get(&mut self, hash: u64, table: &TotalsTable, find: impl FnOnce() -> Arc<Totals>) -> Arc<Totals> {
+        self.0.resize(RECENT_TEXTS, None);
+        let slot = &mut self.0[hash as usize % RECENT_TEXTS];
+        slot.take_if(|(known, _)| *known != hash);
+        let (_, totals) = slot.get_or_insert_with(|| (hash, find()));
+        table.refresh(totals);
+        totals.clone()
+    }
 }
 
 impl CurrentStatement {
@@ -206,7 +223,8 @@ impl RequestProgress {
         let mut current = self.current.lock();
         current.client = client;
         current.write_lock_ns = write_lock_ns.clone();
-        current.recent.clear();
+        current.by_text = RecentTotals::default();
+        current.by_shape = RecentTotals::default();
     }
 
     /// Looks up the totals for a statement that is being prepared, so that its executions need no lookup.
@@ -220,26 +238,14 @@ impl RequestProgress {
         text: &[u8],
         shape: fn(&[u8]) -> Vec<u8>,
     ) -> Arc<Totals> {
-        let hash = XxHash3_64::oneshot(&text[..text.len().min(SCANNED_SIZE_MAX)]);
-        current.recent.resize(RECENT_TEXTS, None);
-        let place = |hash: u64| hash as usize % RECENT_TEXTS;
-        let shape = match &current.recent[place(hash)] {
-            Some((known, _)) if *known == hash => None,
-            _ => Some(shape(text)),
-        };
-        // A text that contains literal values seldom repeats, but its normalized form does. So the cache is
-        // keyed by the normalized form.
-        let hash = shape.as_deref().map_or(hash, XxHash3_64::oneshot);
-        let recent = &mut current.recent[place(hash)];
-        let (_, totals) = match recent {
-            Some(recent) if recent.0 == hash => recent,
-            _ => {
-                let subject = TotalsKey::new(&self.database, &current.client, shape.unwrap_or_default());
-                recent.insert((hash, self.latency.totals.of(Arc::new(subject))))
-            }
-        };
-        self.latency.totals.refresh(totals);
-        totals.clone()
+        let CurrentStatement { by_text, by_shape, client, .. } = current;
+        let table = &self.latency.totals;
+        by_text.get(XxHash3_64::oneshot(&text[..text.len().min(SCANNED_SIZE_MAX)]), table, || {
+            let shape = shape(text);
+            by_shape.get(XxHash3_64::oneshot(&shape), table, || {
+                table.of(Arc::new(TotalsKey::new(&self.database, client, shape)))
+            })
+        })
     }
 
     fn set_text(&self, current: &mut CurrentStatement, text: RequestText<'_>) {

@@ -137,7 +137,7 @@ pub struct Query {
     /// For a prepared statement, the slot of the connection to which the statement is returned when the query
     /// ends.
     pub slot: Option<usize>,
-    ticket: Option<CacheTicket>,
+    ticket: Option<Box<CacheTicket>>,
     /// Set if the connection wants to know the reply, to repeat the query later.
     pub(super) remembered: Option<RememberedRead>,
     /// Whether the statement may write, so that the response must wait for the commit.

@@ -28,8 +28,8 @@
 use super::query::ResultColumns;
 use crate::memory_budget::{MemoryBudget, MemoryPool};
 use crate::sqlite::{SqliteStatement, StatementClass};
+use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
 use std::io::BufRead;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -46,6 +46,8 @@ const NODE_SIZE_MAX: u64 = 64 << 20;
 const HEAP_DIVISOR: u64 = 8;
 /// The number of recently compiled texts among which a connection notices a repetition.
 const SEEN_MAX: usize = 512;
+/// Their hashes are kept in sets of this size, so that a new text is compared with only one set.
+const SEEN_SET_SIZE: usize = 16;
 
 /// The memory that the statement caches of a node share.
 pub struct CacheRoom {
@@ -83,8 +85,9 @@ pub(super) struct Compiled {
     pub statement: SqliteStatement,
     /// The result columns of its last execution as a query.
     pub columns: ResultColumns,
-    /// Set if the statement may go into the cache after its execution.
-    pub ticket: Option<CacheTicket>,
+    /// Set if the statement may go into the cache after its execution. It is boxed because every request moves
+    /// this struct several times.
+    pub ticket: Option<Box<CacheTicket>>,
 }
 
 /// Admits a statement to the cache.
@@ -114,11 +117,11 @@ impl CacheTicket {
 
 /// The cached statements of one connection.
 pub(super) struct StatementCache {
-    statements: HashMap<u64, (SqliteStatement, ResultColumns, CacheTicket)>,
+    statements: HashMap<u64, (SqliteStatement, ResultColumns, Box<CacheTicket>)>,
     /// The memory of `statements`, in bytes.
     size: u64,
-    /// The hashes of the texts that were last compiled.
-    seen: VecDeque<u32>,
+    /// The hashes of the texts that were last compiled, with the newest first in each set.
+    seen: Vec<[u32; SEEN_SET_SIZE]>,
     /// How often the cache was emptied. A statement that was out meanwhile must not come back.
     generation: u64,
     uses: u64,
@@ -133,7 +136,7 @@ impl StatementCache {
         StatementCache {
             statements: HashMap::new(),
             size: 0,
-            seen: VecDeque::new(),
+            seen: Vec::new(),
             generation: 0,
             uses: 0,
             schema_version: 0,
@@ -179,25 +182,28 @@ impl StatementCache {
 
     /// Returns a ticket for the statement that was just compiled from the first `tail_offset` bytes of `sql`,
     /// if that text was compiled recently too.
-    pub fn ticket(&mut self, sql: &[u8], tail_offset: usize) -> Option<CacheTicket> {
+    pub fn ticket(&mut self, sql: &[u8], tail_offset: usize) -> Option<Box<CacheTicket>> {
         let (text, rest) = sql.split_at(tail_offset);
         if text.len() > TEXT_SIZE_MAX {
             return None;
         }
         let hash = XxHash3_64::oneshot(text) as u32;
-        if !self.seen.contains(&hash) {
-            self.seen.truncate(SEEN_MAX - 1);
-            self.seen.push_front(hash);
+        let sets = SEEN_MAX / SEEN_SET_SIZE;
+        self.seen.resize(sets, [0; SEEN_SET_SIZE]);
+        let set = &mut self.seen[hash as usize % sets];
+        if !set.contains(&hash) {
+            set.copy_within(..SEEN_SET_SIZE - 1, 1);
+            set[0] = hash;
             return None;
         }
-        Some(CacheTicket {
+        Some(Box::new(CacheTicket {
             key: key_of(sql),
             text: text.into(),
             is_terminated: !is_end(rest),
             generation: self.generation,
             last_use: 0,
             room: None,
-        })
+        }))
     }
 
     /// Puts a statement that was reset into the cache, or frees it. The least recently used ones make room.

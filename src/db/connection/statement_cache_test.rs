@@ -64,7 +64,7 @@ fn texts_that_never_repeat_take_no_memory_and_displace_nothing() {
     for number in 0..2 * SEEN_MAX {
         bench.run(&format!("SELECT {number}"));
     }
-    assert_eq!((bench.cache.size, bench.cache.seen.len()), (size, SEEN_MAX));
+    assert_eq!((bench.cache.size, bench.cache.seen.as_flattened().len()), (size, SEEN_MAX));
     assert!(bench.run("SELECT 'often'").is_some());
 }
 
