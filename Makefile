@@ -53,8 +53,12 @@ VARIANTS     := install-strip install-cowsql static-library deps-build
 
 all: ## Build the shared and the static library, the program and the SQLite extension, optimised (QUICK=1: less so, and sooner; LIBRARIES_ONLY=1)
 	@sh packaging/require-rust.sh $(CARGO)
-	$(CARGO) build --release $(if $(call is_on,QUICK),--config=packaging/quick.toml) \
-		-p dqlite -p dqlite-vfs -p dqlite-preload --lib $(if $(WITH_PROGRAM),-p dqlite-cli --bin dqlite)
+	$(CARGO) build --release $(if $(call is_on,QUICK),--config=packaging/quick.toml -p dqlite) \
+		-p dqlite-vfs -p dqlite-preload --lib $(if $(WITH_PROGRAM),-p dqlite-cli --bin dqlite)
+ifeq ($(call is_on,QUICK),)
+	$(CARGO) rustc --profile library -p dqlite --lib --crate-type cdylib,staticlib
+	ln -f $(TARGET_DIR)/library/libdqlite.so $(TARGET_DIR)/library/libdqlite.a $(BUILT)
+endif
 ifneq ($(WITH_PROGRAM),)
 	@$(MAKE) -s --no-print-directory $(BUILT)/dqlite.1
 endif

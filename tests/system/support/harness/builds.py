@@ -14,7 +14,7 @@ from harness.processes import Runner, excerpt
 
 # Debug information and incremental state cost time, and a run of the gate uses neither.
 LEAN = {"CARGO_INCREMENTAL": "0", "CARGO_PROFILE_DEV_DEBUG": "false"}
-UNOPTIMISED = {"CARGO_PROFILE_RELEASE_OPT_LEVEL": "0", "CARGO_PROFILE_RELEASE_LTO": "off"}
+UNOPTIMISED = {"CARGO_PROFILE_RELEASE_OPT_LEVEL": "0", "CARGO_PROFILE_LIBRARY_LTO": "off"}
 
 
 def processor_s() -> float:
