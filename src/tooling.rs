@@ -165,7 +165,7 @@ pub mod size_limits {
 
 /// Splitting and classification of SQL text that a user types.
 pub mod sql_text {
-    pub use crate::client::sql::{SqlOutline, first_words, outline};
+    pub use crate::client::sql::{SqlOutline, first_words, has_parameters, outline};
     pub use crate::sql_tokens::{SqlToken, next_token};
     pub use crate::sqlite::is_complete;
 }

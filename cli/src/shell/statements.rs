@@ -12,7 +12,7 @@ use std::io::Write;
 use std::time::Instant;
 
 use anyhow::anyhow;
-use dqlite::tooling::sql_text::{first_words, outline};
+use dqlite::tooling::sql_text::{first_words, has_parameters, outline};
 use dqlite::{Client, Connection, Error, ReadMode, Value, params};
 
 use super::output::{OutputFormat, Printer};
@@ -84,10 +84,12 @@ impl Shell {
 
     /// Executes one SQL statement, and prints its rows as they arrive.
     pub async fn execute(&mut self, sql: &str) -> Result<(), SqlWorkError> {
-        let only_reads = outline(sql).only_reads;
-        self.may_commit = match self.connection.is_in_transaction() {
-            true => ["COMMIT", "END", "RELEASE"].contains(&&*first_words(sql)[0]),
-            false => !only_reads,
+        let outline = outline(sql);
+        let [verb, _] = first_words(sql);
+        let is_in_transaction = self.connection.is_in_transaction();
+        self.may_commit = match is_in_transaction {
+            true => ["COMMIT", "END", "RELEASE"].contains(&&*verb),
+            false => !outline.only_reads,
         };
         if self.may_commit {
             self.left = Some(Leftover::new(
@@ -95,7 +97,15 @@ impl Shell {
             ));
         }
         let begun = Instant::now();
-        let result = self.print_rows(sql, only_reads).await;
+        // A dump has millions of such statements. Sent as text, each takes one round trip instead of two.
+        let is_plain_change = ["INSERT", "REPLACE", "UPDATE", "DELETE"].contains(&&*verb)
+            && !outline.yields_rows
+            && !has_parameters(sql);
+        let result = if is_in_transaction && is_plain_change {
+            self.connection.execute_batch(sql).await.map_err(SqlWorkError::from)
+        } else {
+            self.print_rows(sql, outline.only_reads).await
+        };
         if self.shows_time {
             writeln!(self.out, "Time: {:.3} s", begun.elapsed().as_secs_f64())?;
         }

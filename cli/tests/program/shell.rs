@@ -100,6 +100,17 @@ fn a_transaction_that_ends_with_its_script_is_reported() {
 }
 
 #[test]
+fn changes_in_a_transaction_keep_their_rows_and_counters_and_need_their_parameters() {
+    let sandbox = Sandbox::serving(&[]);
+    let script = "CREATE TABLE t (a);\nBEGIN;\nINSERT INTO t VALUES ('?'), (':b');\n\
+                  SELECT changes(), last_insert_rowid();\nDELETE FROM t WHERE a = '?' RETURNING a;\nCOMMIT;";
+    assert_eq!(sandbox.rows("app", script), "2|2\n?\n");
+    let output = sandbox.shell("app", "BEGIN;\nINSERT INTO t VALUES (:b);\nCOMMIT;");
+    assert_eq!(code(&output), 1);
+    assert!(text(&output).contains("has 1 parameters, 0 given"), "{}", text(&output));
+}
+
+#[test]
 fn a_script_has_the_same_result_however_it_was_saved() {
     let sandbox = Sandbox::serving(&[]);
     let script = ".mode tabs\n-- a remark\nCREATE TABLE t (\na);\nINSERT INTO t VALUES ('é\nz');\n\

@@ -18,8 +18,7 @@
 //! Each `|` separates two requests. Consecutive statements that return no rows share a request.
 
 use super::api_kind::ApiKind;
-use crate::sql_tokens::next_token;
-use crate::values::sql::{Control, SqlKind, pieces, statements};
+use crate::values::sql::{Control, SqlKind, has_parameters, pieces, statements};
 use crate::values::{BEGIN, OutgoingStatement, RoundTripError, StatementOrigin, Want, refuse_nul};
 
 /// Maximum length in bytes of SQL text that is sent in a single request together with its BEGIN and COMMIT.
@@ -103,10 +102,7 @@ pub(super) fn one_request<'a>(plan: &[OutgoingStatement<'a>]) -> Vec<OutgoingSta
     };
     // A node of the C API takes unbound parameters in SQL text for NULL, but the batch request demands a
     // value for each parameter.
-    let mut rest = piece.sql.as_bytes();
-    let has_parameters =
-        std::iter::from_fn(|| next_token(&mut rest)).any(|token| b"?:@$#".contains(&token.text()[0]));
-    if parts.iter().all(is_plain) && !has_parameters { atomically(&parts) } else { Vec::new() }
+    if parts.iter().all(is_plain) && !has_parameters(piece.sql) { atomically(&parts) } else { Vec::new() }
 }
 
 /// Returns `plan` with BEGIN IMMEDIATE before it and COMMIT after it.

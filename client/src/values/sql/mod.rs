@@ -140,6 +140,12 @@ pub fn first_words(sql: &str) -> [String; 2] {
     })
 }
 
+/// Returns whether SQL text has a parameter, such as `?` or `:name`.
+pub fn has_parameters(sql: &str) -> bool {
+    let mut text = sql.as_bytes();
+    std::iter::from_fn(|| next_token(&mut text)).any(|token| b"?:@$#".contains(&token.text()[0]))
+}
+
 /// Returns the main keyword of a statement. This is `first`, unless the statement starts with EXPLAIN or a
 /// WITH clause. In that case `text` is advanced past the main keyword.
 fn command<'a>(first: &'a [u8], text: &mut &'a [u8]) -> &'a [u8] {
