@@ -136,8 +136,8 @@ groups:
           summary: "A transaction has blocked the writers of {{ $labels.database }} for {{ $value | humanizeDuration }}."
           description: "dqlite status names its client. To roll it back: dqlite end-transaction {{ $labels.transaction_id }}"
 
-      # Also fires for a database without any backup, once it is 26 hours old. A node forgets backups when it
-      # stops, so the rule looks at all that any node has said in that time.
+      # Also fires for a database without any backup, once it is 26 hours old. A node forgets copies to
+      # files when it stops, so the rule looks at all that any node has said in that time.
       - alert: DqliteBackupTooOld
         expr: |
           group by (job, name) (dqlite_database_size_bytes)
@@ -146,8 +146,8 @@ groups:
             max_over_time((time() - dqlite_database_backup_age_seconds)[26h:1m]) > time() - 26 * 3600
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.name }} has no backup from the last 26 hours."
-          description: "Check that dqlite backup runs, and read its output."
+          summary: "A backup of {{ $labels.name }} is missing, or more than 26 hours old."
+          description: "dqlite status names the backup, and says how to retire it if you have stopped it for good."
 
       # The next four alerts need dqlite-status.timer and the textfile collector of node_exporter. A failover
       # of the application or of the leader is over before one of them fires.
@@ -172,8 +172,8 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.database }} has no recent backup."
-          description: "Check that dqlite backup runs, and read its output."
+          summary: "A backup of {{ $labels.database }} is missing or late."
+          description: "dqlite status names the backup, and says how to retire it if you have stopped it for good."
 
       - alert: DqliteChecksFailing
         expr: time() - dqlite_check_timestamp_seconds > 180 or dqlite_check_complete == 0

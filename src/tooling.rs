@@ -158,6 +158,11 @@ pub mod role_management {
     };
 }
 
+/// Name of the database in which the leader remembers the continuous backups.
+pub mod backups {
+    pub use crate::config::BACKUPS_DATABASE;
+}
+
 /// Name of the database that stores the size limits of other databases.
 pub mod size_limits {
     pub use crate::config::LIMITS_DATABASE;

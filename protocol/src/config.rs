@@ -65,3 +65,8 @@ pub const BOOTSTRAP_IDS: [u64; 2] = [1, 0x2dc1_7185_8c31_55be];
 /// it. dqlite has no reserved names, so the random suffix avoids a clash with the databases of existing
 /// applications.
 pub const LIMITS_DATABASE: &str = "dqlite_limits_7f3a9c1e";
+
+/// Name of the database in which the leader remembers the continuous backups. It is the name that a lock of
+/// [`LIMITS_DATABASE`] would have. So release 0.4.0 too lets only administrators write to it, and leaves it
+/// out of listings, backups and alerts.
+pub const BACKUPS_DATABASE: &str = "dqlite_limits_7f3a9c1e.lock_7f3a9c1e";

@@ -27,7 +27,7 @@ use dqlite_protocol::lock_database::{LOCK_DATABASE_PAGES_MAX, is_lock_database};
 use parking_lot::Mutex;
 
 use super::{DatabaseRegistry, RequestFailure};
-use crate::config::{LIMITS_DATABASE, PAGE_SIZE};
+use crate::config::{BACKUPS_DATABASE, LIMITS_DATABASE, PAGE_SIZE};
 use crate::sqlite::{self, SqliteStep, SqliteValue, ffi};
 use crate::wire::rights::Pattern;
 
@@ -65,7 +65,7 @@ impl DatabaseRegistry {
     /// Returns the number of pages to which the database `name` may grow. This may run SQL to refresh the
     /// cache, so the caller must not hold any of the node's mutexes.
     pub(super) fn size_limit_pages(&self, name: &[u8]) -> Result<u32, RequestFailure> {
-        if is_lock_database(name) {
+        if is_lock_database(name) && name != BACKUPS_DATABASE.as_bytes() {
             return Ok(LOCK_DATABASE_PAGES_MAX);
         }
         let limit = self.with_size_limits(|sizes| sizes.of(name))?;

@@ -71,6 +71,7 @@ pub async fn return_freed_memory(
         vfs.histories().expire(Instant::now());
         fence.guard("for freed memory", || {
             registry.refresh_shown_size_limits();
+            records.backups.refresh(&registry);
             sweep.run(&registry);
         });
         if idle.is_due(reserve.calls(), resident_bytes()) {

@@ -153,7 +153,9 @@ fn requests_about_others(ticket: OutcomeRequest) -> Vec<(Request, Answer)> {
         Digest { .. } => Digest { index: 3, name: name() }, needs("dump");
         Keep(_) => Keep(keep::Keep { name: name(), versions: vec![held], reserves_lock: true, token: None }),
             needs("read-only");
-        BackupStored { .. } => BackupStored { age_ms: 0, name: name() }, needs("dump");
+        BackupStored { .. } =>
+            BackupStored { age_ms: 0, name: name(), location: "a:/b".into(), is_last: true }, needs("dump");
+        RetireBackup { .. } => RetireBackup { location: "a:/b".into() }, admin();
         Changes { after: Position::NONE, .. } =>
             Changes { after: Position::NONE, wait_ms: 0, name: name(), extras }, needs("dump");
         Changes { .. } => Changes { after, wait_ms: 0, name: name(), extras }, needs("dump");

@@ -2,8 +2,9 @@
 //!
 //! The cluster exports the age of each database's backup as a metric and for `dqlite status`, so that
 //! operators notice when backups stop. Backups are taken by a separate process, so that process must send a
-//! report (a *notice*) of what it has stored. A node keeps notices only in its memory. So each notice goes to
-//! all nodes that have the data, and the loss of the leader does not make the backup look missing.
+//! report (a *notice*) of what it has stored. A continuous backup names its location, so that no other
+//! backup can hide that it has stopped. The leader saves such notices only from time to time, so each notice
+//! goes to all nodes that have the data.
 //!
 //! A lost notice does not harm the backup, but makes the backup look older than it is, and can raise a false
 //! alert. A continuous backup, which keeps running, sends a notice every 30 seconds in the background. It
@@ -46,7 +47,7 @@ pub async fn report_copy(client: &Client, database: &str, mode: ReadMode, begun:
         _ => return,
     };
     let age = begun.elapsed().saturating_add(staleness);
-    warn_if_lost(notify_all(client.clone(), vec![(database.into(), age)]).await);
+    warn_if_lost(notify_all(client.clone(), "", vec![(database.into(), age)]).await);
 }
 
 /// Sends the periodic notices of a continuous backup. With the default value, the first notice is due at
@@ -70,6 +71,7 @@ impl Notices {
         &mut self,
         client: &Client,
         runtime: &Handle,
+        location: &'static str,
         stored: impl IntoIterator<Item = (&'a str, u64)>,
     ) {
         let stored = Vec::from_iter(stored);
@@ -79,27 +81,32 @@ impl Notices {
         }
         self.sent_at = Some(Instant::now());
         self.database_count = Some(stored.len());
-        runtime.spawn(report_stored(&client.with_timeout(NOTICE_PERIOD), stored));
+        runtime.spawn(report_stored(&client.with_timeout(NOTICE_PERIOD), location, stored));
     }
 }
 
-/// Returns a future that reports the ages of backups. `stored` has the name of each database, and the time up
-/// to which all its commits are stored, in milliseconds since 1970. A time in the future is left out, because
-/// the age is then unknown.
+/// Returns a future that reports the ages of the backup at `location`. `stored` has the name of each
+/// database, and the time up to which all its commits are stored, in milliseconds since 1970. A time in the
+/// future is left out, because the age is then unknown.
 pub fn report_stored<'a>(
     client: &Client,
+    location: &'static str,
     stored: impl IntoIterator<Item = (&'a str, u64)>,
 ) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send>> {
     let age = |ms| (SystemTime::UNIX_EPOCH + Duration::from_millis(ms)).elapsed().unwrap_or_default();
     let stored = stored.into_iter().filter(|(_, time_ms)| !is_future(*time_ms));
     let ages: Vec<_> = stored.map(|(name, time_ms)| (name.to_owned(), age(time_ms))).collect();
-    Box::pin(notify_all(client.clone(), ages))
+    Box::pin(notify_all(client.clone(), location, ages))
 }
 
 /// Sends a notice to the leader, and then to all servers that have the data. Only the leader must reply.
-async fn notify_all(client: Client, mut ages: Vec<(String, Duration)>) -> Result<(), Error> {
+async fn notify_all(
+    client: Client,
+    location: &'static str,
+    mut ages: Vec<(String, Duration)>,
+) -> Result<(), Error> {
     let begun = Instant::now();
-    client.note_backups(&ages).await?;
+    client.note_backups(location, &ages).await?;
     let client = client.with_timeout(ANSWER_TIMEOUT);
     let servers = client.servers().await.unwrap_or_default();
     for (_, age) in &mut ages {
@@ -109,7 +116,7 @@ async fn notify_all(client: Client, mut ages: Vec<(String, Duration)>) -> Result
     for server in servers.into_iter().filter(|server| server.role != Role::Spare) {
         let client = client.clone();
         let ages = ages.clone();
-        notices.spawn(async move { client.note_backups_at(&server.address, &ages).await });
+        notices.spawn(async move { client.note_backups_at(&server.address, location, &ages).await });
     }
     notices.join_all().await;
     Ok(())

@@ -1,6 +1,6 @@
 //! Defines the arguments of `dqlite backup`, and runs the operation that they select.
 //!
-//! The command has five forms. A *continuous backup* is a directory or S3 prefix (`PLACE`) with full copies
+//! The command has six forms. A *continuous backup* is a directory or S3 prefix (`PLACE`) with full copies
 //! of a database and all transactions since, from which an earlier state can be restored.
 //!
 //! | arguments | operation |
@@ -10,6 +10,7 @@
 //! | `--all PLACE` | brings a continuous backup of all databases up to date once, and exits |
 //! | `list PLACE` | shows which states a continuous backup can restore |
 //! | `verify PLACE` | checks all files of a continuous backup |
+//! | `--retire LOCATION` | makes the cluster forget a continuous backup |
 //!
 //! `list` and `verify` are not clap subcommands, because a database may have one of these names. So
 //! `dqlite backup list x` can also mean "copy the database `list` into the file `x`".
@@ -22,12 +23,12 @@ use anyhow::{Context, Result, anyhow};
 use dqlite::tooling::units;
 
 use crate::backup::continuous::{self, ANSWER_TIMEOUT, BackupSettings, KEEP_ALL};
-use crate::backup::copy;
-use crate::backup::encryption::{KeyArgument, warn_of_plain};
+use crate::backup::encryption::{KeyArgument, refuse_age_name};
 use crate::backup::inspect::{self, Depth};
 use crate::backup::storage::{PART_SIZE_MAX, PART_SIZE_MIN};
 use crate::backup::time::refuse_ambiguous_unit;
-use crate::cluster::arguments::{AgeArgument, ClusterArguments};
+use crate::backup::{copy, retire};
+use crate::cluster::arguments::{AgeArgument, ClusterArguments, runtime};
 use crate::error::{Reword, render};
 use crate::extensions::ExtensionArguments;
 use crate::output::{CommandOutcome, failed, program_name};
@@ -36,6 +37,7 @@ use crate::subcommand::{ClusterUse, ProcessKind, Properties, Subcommand, is_type
 const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
        dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE|--all> --continuous <PLACE>
        dqlite backup [OPTIONS] -s <ADDRESS,...> --all <PLACE>
+       dqlite backup [OPTIONS] -s <ADDRESS,...> --retire <LOCATION>
        dqlite backup list [--json] <PLACE>
        dqlite backup verify [--json] [--quick] <PLACE>";
 
@@ -69,11 +71,12 @@ pub struct BackupArguments {
     age: AgeArgument,
     /// Name of the database to back up. Omit the name with --all, which needs only a destination (a directory
     /// or S3 location), as in `--all /var/backups` or `--all --continuous /var/backups`.
-    #[arg(required_unless_present = "all")]
+    #[arg(required_unless_present_any = ["all", "retire"])]
     database: Option<String>,
     /// Path of the SQLite file to write. The copy is named FILE.partial until it is complete and checked. If
-    /// FILE is a symbolic link, the command writes to its target. FILE cannot be a pipe or a device.
-    #[arg(required_unless_present_any = ["continuous", "all"])]
+    /// FILE is a symbolic link, the command writes to its target. An existing FILE must be empty, a
+    /// SQLite file or an encrypted file. A name that ends in .age needs --encryption-key.
+    #[arg(required_unless_present_any = ["continuous", "all", "retire"])]
     file: Option<PathBuf>,
     /// Run a continuous backup into this directory or S3 location until the command is stopped. The backup
     /// stores base backups and every committed transaction, so that `dqlite restore` can restore the database
@@ -89,11 +92,15 @@ pub struct BackupArguments {
     /// cron job.
     #[arg(long, conflicts_with_all = ["file", "quick", "max_age"])]
     all: bool,
+    /// Make the cluster forget a continuous backup that you have stopped for good, so that it no longer
+    /// counts as late. Write LOCATION as `dqlite status` shows it. The backup's files stay. This needs the
+    /// right admin.
+    #[arg(long, value_name = "LOCATION", conflicts_with_all = ["database", "continuous", "all"])]
+    retire: Option<String>,
     /// Retention of a continuous backup: how far into the past you can restore, such as 36h, 6mo or 1y. Older
     /// history is deleted from the backup. A number without a unit means days. The backup stores its
     /// retention, so later runs without --keep use the same value. The default for a new backup is 7d.
-    #[arg(long, value_name = "DURATION",
-        value_parser = |text: &str| refuse_ambiguous_unit(text).and_then(|()| positive(text, 24 * 3600)))]
+    #[arg(long, value_name = "DURATION", value_parser = retention)]
     keep: Option<Duration>,
     /// Interval between the base backups (full copies of the database) of a continuous backup. A shorter
     /// interval takes more storage, but makes restores faster. A number without a unit means minutes.
@@ -131,6 +138,12 @@ pub struct BackupArguments {
 fn positive(text: &str, unit_s: u64) -> Result<Duration> {
     let duration = units::duration_in(text, Duration::from_secs(unit_s)).map_err(anyhow::Error::msg)?;
     if duration.is_zero() { Err(anyhow!("it must be more than 0")) } else { Ok(duration) }
+}
+
+/// Parses `--keep`. Some backup programs take `6m` for six months, and six minutes would prune everything.
+fn retention(text: &str) -> Result<Duration> {
+    refuse_ambiguous_unit(text, &["m", "M"])?;
+    positive(text, 24 * 3600)
 }
 
 fn part_size(text: &str) -> Result<u64> {
@@ -219,6 +232,10 @@ pub fn run(arguments: &BackupArguments) -> CommandOutcome {
 fn execute(arguments: &BackupArguments) -> Result<CommandOutcome> {
     let BackupArguments { database, file, quick, json, .. } = arguments;
     let cluster = &arguments.cluster;
+    if let Some(location) = &arguments.retire {
+        runtime()?.block_on(retire::run(cluster, &cluster.client()?, location, *json))?;
+        return Ok(CommandOutcome::Good);
+    }
     arguments.extensions.load()?;
     let key = arguments.encryption.load()?;
     if let Some((place, depth)) = arguments.inspection() {
@@ -234,7 +251,10 @@ fn execute(arguments: &BackupArguments) -> Result<CommandOutcome> {
     let client = cluster.client()?;
     let location = arguments.location();
     if key.is_none() {
-        warn_of_plain(file.as_deref().unwrap_or(Path::new(location)), "--encryption-key is missing");
+        refuse_age_name(
+            file.as_deref().unwrap_or(Path::new(location)),
+            "Give --encryption-key, or choose another name",
+        )?;
     }
     if let Some((database, file)) = database.as_ref().zip(file.as_ref()) {
         let copied = copy::run(&client, database, arguments.age.mode(), file, key, *quick, *json);
@@ -255,6 +275,7 @@ fn execute(arguments: &BackupArguments) -> Result<CommandOutcome> {
         key,
         json,
         is_all: all,
+        global_name: "",
     };
     let database = database.as_deref().filter(|_| !all);
     let once = arguments.continuous.is_none().then(|| cluster.timeout());

@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 
 use crate::backup::background_sync::BackgroundSync;
 use crate::backup::encryption::{EncryptionKey, describe};
-use crate::backup::partial::{JournalMode, PartialFile, in_tmpdir};
+use crate::backup::partial::{JournalMode, PartialFile, in_tmpdir, refuse_other_content};
 use crate::backup::{age_report, signals};
 use crate::cluster::arguments::{explain_read, explained_read, runtime};
 use crate::error::Reword;
@@ -64,6 +64,7 @@ pub fn run(
 ) -> Result<()> {
     let db = client.database(database);
     let begun = Instant::now();
+    refuse_other_content(file)?;
     let partial = PartialFile::create(file)?;
     signals::remove_on_signal(partial.path.clone())?;
     let encrypting =

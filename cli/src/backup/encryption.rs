@@ -53,8 +53,6 @@ use anyhow::{Context, Result, anyhow, bail};
 use ring::hmac;
 use ring::rand::{SystemRandom, generate};
 
-use crate::output::print_warning;
-
 /// The first bytes of an age file, in the binary format and in ASCII armor.
 const BEGINNINGS: [&str; 2] = ["age-encryption.org/", "-----BEGIN AGE ENCRYPTED FILE"];
 /// The prefix of an age identity.
@@ -120,12 +118,15 @@ pub fn describe(is_encrypted: bool) -> &'static str {
     if is_encrypted { "encrypted" } else { "not encrypted" }
 }
 
-/// Warns if the file `name`, which is about to get unencrypted data, ends in `.age`. `reason` explains why
-/// the data is not encrypted.
-pub fn warn_of_plain(name: &Path, reason: &str) {
-    if name.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("age")) {
-        print_warning(&format!("{} is not encrypted, in spite of its name: {reason}", name.display()));
+/// Fails if `name`, which is about to get unencrypted data, ends in `.age` or is a symbolic link to such a
+/// name. The error ends with `remedy`.
+pub fn refuse_age_name(name: &Path, remedy: &str) -> Result<()> {
+    for path in [name, &std::fs::canonicalize(name).or_else(|_| name.read_link()).unwrap_or_default()] {
+        if path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("age")) {
+            bail!("{} would not be encrypted, in spite of its name. {remedy}", path.display());
+        }
     }
+    Ok(())
 }
 
 /// Returns whether `file` starts with the header of an age file.

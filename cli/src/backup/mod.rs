@@ -20,6 +20,7 @@
 //! | `encryption` | encrypts and decrypts backups |
 //! | `unlinked_file` | holds a decrypted backup in an unlinked file, which a crash cannot leave on disk |
 //! | `age_report` | reports to the leader how recent a backup is, for monitoring |
+//! | `retire` | makes the cluster forget a continuous backup that has ended for good |
 //! | `signals` | turns SIGTERM and SIGINT into a graceful stop of a continuous backup |
 //! | `time` | parses and formats times |
 
@@ -33,6 +34,7 @@ pub mod encryption;
 mod inspect;
 pub mod partial;
 pub mod restore_to_file;
+mod retire;
 pub mod signals;
 mod storage;
 pub mod time;

@@ -123,11 +123,30 @@ fn is_foreign(path: &Path) -> bool {
     else {
         return false;
     };
+    found.mode() & 0o077 != 0 || !File::open(path).is_ok_and(|file| is_copy(&file))
+}
+
+/// Returns whether `file` starts like an SQLite file or an encrypted file.
+fn is_copy(file: &File) -> bool {
     let mut magic = [0; 16];
-    let is_database = |file: File| {
-        is_encrypted(&file) || file.read_exact_at(&mut magic, 0).is_ok() && magic == *b"SQLite format 3\0"
-    };
-    found.mode() & 0o077 != 0 || !File::open(path).is_ok_and(is_database)
+    is_encrypted(file) || file.read_exact_at(&mut magic, 0).is_ok() && magic == *b"SQLite format 3\0"
+}
+
+/// Fails if the output argument `name` is a file with content that cannot be an earlier copy of a database.
+pub fn refuse_other_content(name: &Path) -> Result<()> {
+    let path = resolve(name)?;
+    let shown = name.display();
+    if fs::metadata(&path).is_ok_and(|found| found.len() > 0)
+        && !is_copy(
+            &File::open(&path).with_context(|| format!("cannot read {shown}, which would be replaced"))?,
+        )
+    {
+        bail!(
+            "{shown} exists, and is neither a SQLite file nor an encrypted file. Name another file, or \
+             remove it"
+        );
+    }
+    Ok(())
 }
 
 impl PartialFile {

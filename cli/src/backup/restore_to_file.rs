@@ -7,16 +7,16 @@
 
 use std::io::{IsTerminal, stdin};
 use std::path::Path;
-use std::time::SystemTime;
 
 use anyhow::{Result, bail};
 use serde::Serialize;
 
 use crate::backup::archive::{self, Archive, RestoreTarget, RestoredState};
-use crate::backup::encryption::{EncryptionKey, warn_of_plain};
+use crate::backup::encryption::{EncryptionKey, refuse_age_name};
 use crate::backup::partial::{self, PartialFile};
 use crate::backup::signals;
 use crate::backup::time::{self, utc};
+use crate::cluster::status::rough_duration;
 use crate::error::reworded;
 use crate::output::consent::{self, Consent};
 use crate::output::{CommandOutcome, print_json, print_warning};
@@ -27,7 +27,8 @@ use crate::sqlite_file::{Strictness, unchecked_note};
 pub struct Moment {
     /// Restore the database from a continuous backup as it was at this time. TIME is "now" for the newest
     /// data in the backup, a relative time such as "10 minutes ago", a time in UTC such as "2027-01-31
-    /// 14:05:00", or an ISO 8601 time with an offset. `dqlite backup list` shows which times can be restored.
+    /// 14:05:00", or an ISO 8601 time with an offset. A time that the backup does not reach is an error.
+    /// `dqlite backup list` shows which times can be restored.
     #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = wanted_time)]
     at: Option<WantedTime>,
     /// Restore the database from a continuous backup as it was after the transaction with this log index. Use
@@ -87,29 +88,17 @@ pub fn open(location: &str, key: Option<&'static EncryptionKey>) -> Result<Archi
     })
 }
 
-/// Returns a warning for the user if `target` is a time after `known_ms`, the time up to which the backup
-/// knows the history.
-pub fn unknown_time_note(target: RestoreTarget, known_ms: u64) -> Option<String> {
-    let RestoreTarget::Time(wanted_ms) = target else { return None };
-    if wanted_ms <= known_ms {
-        return None;
+/// If `target` is the newest state, prints how old that state is. `known_ms` is the time up to which the
+/// backup knows the history.
+pub fn print_age(target: RestoreTarget, known_ms: u64) {
+    if !matches!(target, RestoreTarget::Time(time::NEWEST)) {
+        return;
     }
-    let is_future = wanted_ms != time::NEWEST && wanted_ms > time::milliseconds(SystemTime::now());
-    let advice = if is_future {
-        format!(
-            "{} UTC is in the future: a local time needs its offset, as in 15:05:00+01:00",
-            utc(wanted_ms)
-        )
-    } else {
-        "A running backup stores each commit within 10 s, or the time set with --store-every: wait that \
-         long, and run this again"
-            .into()
+    let age = match time::is_future(known_ms) {
+        true => "is in the future, so a clock is or was wrong".into(),
+        false => format!("was {} ago", rough_duration(time::now_ms().saturating_sub(known_ms))),
     };
-    Some(format!(
-        "The backup has no information about the time between {} UTC and the requested time, so the \
-         restored state may lack commits. {advice}",
-        utc(known_ms)
-    ))
+    println!("The backup has all commits up to {} UTC, which {age}", utc(known_ms));
 }
 
 /// Restores the state `target` of `archive` into `file`, and prints the result.
@@ -119,6 +108,7 @@ pub fn run(
     target: RestoreTarget,
     consent: &Consent,
 ) -> Result<CommandOutcome> {
+    refuse_age_name(file, "A restore writes a plain SQLite file, so choose another name")?;
     let contents = archive.contents_for(target)?;
     // Check that the state exists before asking the user for confirmation.
     contents.plan(target)?;
@@ -131,7 +121,6 @@ pub fn run(
             return Ok(CommandOutcome::Bad);
         }
     }
-    warn_of_plain(file, "a restore writes a plain SQLite file");
     let partial = PartialFile::create(file)?;
     signals::remove_on_signal(partial.path.clone())?;
     let restored = archive.restore(&contents, target, &partial.file)?;
@@ -161,23 +150,6 @@ pub fn run(
     if let Some(unchecked) = unchecked {
         println!("{}", unchecked_note("The state", &unchecked));
     }
-    if let Some(note) = unknown_time_note(target, known_ms) {
-        println!("{note}");
-    }
+    print_age(target, known_ms);
     Ok(CommandOutcome::Good)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_in_the_future_is_taken_for_a_local_one() {
-        let note = |wanted_ms| unknown_time_note(RestoreTarget::Time(wanted_ms), 1000);
-        let next_hour_ms = time::milliseconds(SystemTime::now()) + 3_600_000;
-        assert!(note(next_hour_ms).unwrap().contains("needs its offset"));
-        assert!(note(1001).unwrap().contains("run this again"));
-        assert!(note(time::NEWEST).unwrap().contains("run this again"));
-        assert_eq!(note(1000), None);
-    }
 }

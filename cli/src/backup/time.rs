@@ -61,10 +61,10 @@ pub fn in_words(duration: Duration) -> String {
     counted(time_ms / unit_ms, name)
 }
 
-/// Fails if the duration `text` has the unit `M`, which means months in some programs and minutes in others.
-pub fn refuse_ambiguous_unit(text: &str) -> Result<()> {
-    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
-        bail!("M is ambiguous: write mo for months, or m for minutes");
+/// Fails if the duration `text` has one of the units `ambiguous`, which could mean months or minutes.
+pub fn refuse_ambiguous_unit(text: &str, ambiguous: &[&str]) -> Result<()> {
+    if let Some(unit) = text.split(|c: char| !c.is_alphabetic()).find(|unit| ambiguous.contains(unit)) {
+        bail!("{unit} is ambiguous: write mo for months, or min for minutes");
     }
     Ok(())
 }
@@ -86,7 +86,7 @@ fn parse_at(text: &str, now: Timestamp) -> Result<u64> {
     let time = if lower == "now" {
         return Ok(NEWEST);
     } else if is_relative(text) {
-        refuse_ambiguous_unit(text)?;
+        refuse_ambiguous_unit(text, &["M"])?;
         let span = lower.parse::<Span>().map_err(|_| anyhow!(EXPECTED))?;
         now.to_zoned_datetime(TimeZone::UTC).checked_add(span).map(|time| time.timestamp())
     } else if let Some(seconds) = text.strip_prefix('@') {

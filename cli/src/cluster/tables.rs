@@ -136,6 +136,18 @@ impl TableRow for DatabaseRow {
     const TABLE: &str = "dqlite_databases";
 }
 
+/// The continuous backup of one database in one location.
+#[derive(Deserialize)]
+pub struct BackupRow {
+    pub database: String,
+    pub location: String,
+    pub age_ms: u64,
+}
+
+impl TableRow for BackupRow {
+    const TABLE: &str = "dqlite_backups";
+}
+
 /// The checksum that a database had during a range of log indexes, with both ends included.
 #[derive(Deserialize)]
 pub struct DigestRow {

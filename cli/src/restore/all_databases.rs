@@ -28,7 +28,7 @@ use crate::backup::archive::{self, Archive, Opener, RestoreTarget, RestoredState
 use crate::backup::encryption::EncryptionKey;
 use crate::backup::partial::{PartialFile, in_tmpdir};
 use crate::backup::restore_to_file;
-use crate::backup::time::{NEWEST, utc};
+use crate::backup::time::utc;
 use crate::cluster::arguments::ClusterArguments;
 use crate::error::render;
 use crate::import::ImportOptions;
@@ -87,8 +87,7 @@ struct Done {
     index: u64,
     /// Time at which the restored state was committed.
     time: String,
-    /// Time up to which the backup knows the database's history. If this is before the requested time, later
-    /// commits may be missing.
+    /// Time up to which the backup knows the database's history.
     known: String,
     #[serde(skip)]
     known_ms: u64,
@@ -329,11 +328,7 @@ impl AllDatabases<'_> {
         if let Some(known_ms) = done.clone().map(|done| done.known_ms).min() {
             let size = megabytes(done.clone().map(|done| done.size).sum());
             println!("Restored {}, {size} MB", counted(done.count() as u64, "database"));
-            if matches!(self.target, RestoreTarget::Time(NEWEST)) {
-                println!("They have all commits up to {} UTC", utc(known_ms));
-            } else if let Some(note) = restore_to_file::unknown_time_note(self.target, known_ms) {
-                println!("{note}");
-            }
+            restore_to_file::print_age(self.target, known_ms);
         }
         match error {
             Some(error) => bail!(error),

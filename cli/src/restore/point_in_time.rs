@@ -39,8 +39,7 @@ struct PointInTimeOutput<'a> {
     index: u64,
     /// Time at which the restored state was committed.
     time: String,
-    /// Time up to which the backup knows the database's history. If this is before the requested time, later
-    /// commits may be missing.
+    /// Time up to which the backup knows the database's history.
     known: String,
     #[serde(flatten)]
     delivered: RestoreSummary,
@@ -58,10 +57,9 @@ impl PointInTimeRestore<'_> {
         let RestoredState { index, time_ms, known_ms, .. } = restored;
         let time = utc(time_ms);
         let known = utc(known_ms);
-        // Warn of possibly missing commits before asking for confirmation, because the warning may change the
-        // user's answer.
-        if !json && let Some(note) = restore_to_file::unknown_time_note(target, known_ms) {
-            println!("{note}");
+        // The age comes before the confirmation, because it may change the user's answer.
+        if !json {
+            restore_to_file::print_age(target, known_ms);
         }
         let origin = &format!("the state of {} at index {index} ({time} UTC)", archive.database());
         let delivered =

@@ -6,10 +6,9 @@
 //! belongs to this database.
 //!
 //! Where commits are missing, the replay reads the next base backup or downloads the live database, and
-//! passes the whole difference on as one step of the kind [`StepKind::Gap`]. A damaged file is treated like a
-//! missing one.
+//! passes the whole difference on as one step of the kind [`StepKind::Gap`]. The backup's part is a
+//! [`CommitSequence`], so it has the same commits and gaps as for a restore.
 
-use std::io;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -20,12 +19,13 @@ use tokio::runtime::Runtime;
 
 use super::pages::{Mirror, Step, StepKind};
 use crate::backup::archive::{
-    Archive, BackupContents, ChangeFileRange, PAGE_SIZE, Point, RestoreTarget, RunningDigest, Unreadable,
+    Archive, BackupContents, ChangeHeader, CommitReader, CommitSequence, DatabasePage, DatedIndex, PAGE_SIZE,
+    Point, RestoreTarget, RunningDigest, SequenceReader, Unreadable,
 };
-use crate::backup::time::milliseconds;
+use crate::backup::time::{is_clearly_after, is_future, milliseconds};
 use crate::cluster::arguments::{explained_read, runtime};
 use crate::cluster::tables::{self, DigestRow};
-use crate::error::{followed_by, render};
+use crate::error::render;
 use crate::foreign_messages::is_missing_table;
 use crate::output::progress::ProgressLine;
 use crate::output::{print_warning, program_name, shell_quote};
@@ -74,9 +74,10 @@ impl RestoreAdvice {
 pub struct HistoryReplay<'a> {
     history: &'a History<'a>,
     pub mirror: Mirror,
+    sequence: CommitSequence<'a>,
     /// The point up to which the mirror has all commits.
     reached: Point,
-    /// Whether a file has turned out to be damaged, so that only a full copy can continue the replay.
+    /// Whether commits are missing, so that only a full copy can continue the replay.
     is_interrupted: bool,
 }
 
@@ -162,14 +163,17 @@ impl<'a> History<'a> {
     /// Starts a replay at the newest readable base backup that is not after `start`. If there is none, starts
     /// as early as possible.
     pub fn begin(&'a self, start: RestoreTarget) -> Result<HistoryReplay<'a>> {
-        let copies = &self.contents.base_backups;
-        let count =
-            copies.iter().rposition(|copy| start.includes(copy.index(), copy.time_ms)).map_or(0, |at| at + 1);
         let mut mirror = Mirror::new()?;
-        for copy in copies[..count].iter().rev().chain(&copies[count..]) {
-            if self.load(&mut mirror, *copy)?.is_some() {
-                return Ok(HistoryReplay { history: self, mirror, reached: *copy, is_interrupted: false });
-            }
+        let mut sequence = CommitSequence::new(self.archive, &self.contents);
+        let mut writer = MirrorWriter { mirror: &mut mirror, observer: None, on_file: &mut |_| () };
+        let has_begun = match self.contents.base_backup_for(start) {
+            Some(copy) => sequence.begin(copy, &mut writer)?,
+            None => false,
+        };
+        if has_begun || sequence.skip_gap(&mut writer)? {
+            let reached = sequence.end;
+            mirror.end_replacement(sequence.digest().clone(), reached.index(), reached.time_ms)?;
+            return Ok(HistoryReplay { history: self, mirror, sequence, reached, is_interrupted: false });
         }
         let location = self.archive.location();
         bail!(
@@ -177,29 +181,89 @@ impl<'a> History<'a> {
             program_name()
         )
     }
+}
 
-    /// Gives `mirror` the state of the base backup `copy`. Returns `None` if that file is damaged.
-    fn load(&self, mirror: &mut Mirror, copy: Point) -> Result<Option<Step>> {
-        let mut count = 0;
-        let read = self.archive.read_base_backup(copy, |chunk| {
-            mirror.replace(count, chunk)?;
-            count += (chunk.len() / PAGE_SIZE) as u32;
-            Ok(())
-        });
-        let Some(digest) = unless_damaged(read)? else { return Ok(None) };
-        Ok(Some(mirror.end_replacement(digest, copy.index(), copy.time_ms)?))
+/// Writes the history of the backup into a mirror, and shows each commit to the observer.
+struct MirrorWriter<'a> {
+    mirror: &'a mut Mirror,
+    observer: Option<&'a mut dyn Observer>,
+    /// Gets the name of each change file that has been replayed.
+    on_file: &'a mut dyn FnMut(&str),
+}
+
+impl CommitReader for MirrorWriter<'_> {
+    fn begin_commit(&mut self, head: &ChangeHeader, is_new: bool) -> Result<bool> {
+        if is_new && let Some(observer) = &mut self.observer {
+            observer.before_commit(self.mirror, head.index)?;
+        }
+        Ok(is_new)
+    }
+
+    fn page(&mut self, number: u32, page: &DatabasePage) -> Result<()> {
+        Ok(self.mirror.write(number, page)?)
+    }
+
+    fn end_commit(&mut self, commit: DatedIndex, _digest: &RunningDigest) -> Result<ControlFlow<()>> {
+        let step = self.mirror.end_commit(commit.index, commit.time_ms)?;
+        match &mut self.observer {
+            Some(observer) => observer.after_step(self.mirror, &step),
+            None => Ok(ControlFlow::Continue(())),
+        }
     }
 }
 
-/// Turns the error for a damaged file into a warning.
-fn unless_damaged<T>(result: Result<T, Unreadable>) -> Result<Option<T>> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(Unreadable::Damaged(problem)) => {
-            print_warning(&format!("{}. Its part of the history counts as a gap", render(&problem)));
-            Ok(None)
+impl SequenceReader for MirrorWriter<'_> {
+    const IS_IRREVOCABLE: bool = true;
+
+    fn base_backup(
+        &mut self,
+        next: &mut dyn FnMut() -> Result<Vec<u8>, Unreadable>,
+    ) -> Result<(), Unreadable> {
+        let mut count = 0;
+        loop {
+            let chunk = next()?;
+            if chunk.is_empty() {
+                return Ok(());
+            }
+            self.mirror.replace(count, &chunk).map_err(|error| Unreadable::Failed(error.into()))?;
+            count += (chunk.len() / PAGE_SIZE) as u32;
         }
-        Err(Unreadable::Failed(problem)) => Err(problem),
+    }
+
+    fn end_file(&mut self, name: &str) {
+        (self.on_file)(name);
+    }
+
+    fn note_damage(&mut self, _name: &str, _end: Point, problem: anyhow::Error) -> Result<()> {
+        print_warning(&format!("{}. Commits that no other file has count as a gap", render(&problem)));
+        Ok(())
+    }
+}
+
+/// Passes the steps on to another observer, and fails at a commit whose time contradicts an earlier one.
+struct TimeCheck<'a> {
+    observer: &'a mut dyn Observer,
+    latest_ms: u64,
+}
+
+fn contradictory_times(index: u64) -> anyhow::Error {
+    anyhow!(
+        "the history has contradictory times near index {index}, because a clock is or was wrong. Search \
+         without --since and --until, or select the commit with --index"
+    )
+}
+
+impl Observer for TimeCheck<'_> {
+    fn before_commit(&mut self, mirror: &mut Mirror, index: u64) -> Result<()> {
+        self.observer.before_commit(mirror, index)
+    }
+
+    fn after_step(&mut self, mirror: &mut Mirror, step: &Step) -> Result<ControlFlow<()>> {
+        self.latest_ms = self.latest_ms.max(step.previous_time_ms);
+        if is_clearly_after(self.latest_ms, step.time_ms) || is_future(step.time_ms) {
+            return Err(contradictory_times(step.index));
+        }
+        self.observer.after_step(mirror, step)
     }
 }
 
@@ -209,84 +273,44 @@ impl HistoryReplay<'_> {
     pub fn run(&mut self, observer: &mut dyn Observer, activity: &str) -> Result<()> {
         let History { contents, .. } = self.history;
         let mut progress = ProgressLine::if_slow(activity);
+        let everything = RestoreTarget::Index(u64::MAX);
         loop {
-            let plan = contents.follow(self.reached, RestoreTarget::Index(u64::MAX));
-            match unless_damaged(self.apply_files(&plan.change_files, observer, &mut progress))? {
-                Some(ControlFlow::Break(())) => return Ok(()),
-                Some(ControlFlow::Continue(())) => self.reached = plan.end,
-                None => self.is_interrupted = true,
+            let files = contents.follow(self.reached, everything).change_files;
+            let total = files.iter().map(|file| contents.file_size(&file.name())).sum();
+            let mut done = 0;
+            let on_file = &mut |name: &str| {
+                done += contents.file_size(name);
+                progress.update(done.min(total), total);
+            };
+            let mut writer =
+                MirrorWriter { mirror: &mut self.mirror, observer: Some(&mut *observer), on_file };
+            if self.sequence.advance(everything, &mut writer)?.is_break() {
+                return Ok(());
             }
-            let Some(step) = self.jump_to_base_backup()? else { break };
+            self.reached = self.sequence.end;
+            if !self.sequence.skip_gap(&mut writer)? {
+                break;
+            }
+            let end = self.sequence.end;
+            let step =
+                self.mirror.end_replacement(self.sequence.digest().clone(), end.index(), end.time_ms)?;
+            let step = self.end_gap(step, end);
             if observer.after_step(&mut self.mirror, &step)?.is_break() {
                 return Ok(());
             }
         }
+        self.is_interrupted = self.sequence.is_broken;
         drop(progress);
         self.catch_up(observer)
     }
 
-    fn apply_files(
-        &mut self,
-        change_files: &[ChangeFileRange],
-        observer: &mut dyn Observer,
-        progress: &mut ProgressLine,
-    ) -> Result<ControlFlow<()>, Unreadable> {
-        let History { archive, contents, .. } = self.history;
-        let size_of = |change_file: &ChangeFileRange| contents.file_size(&change_file.name());
-        let total = change_files.iter().map(size_of).sum();
-        let mut done = 0;
-        let unwritable = |error: io::Error| Unreadable::Failed(error.into());
-        let mut page = [0; PAGE_SIZE];
-        for fetched in archive.read_change_files(contents, change_files) {
-            let name = fetched.change_file.name();
-            let damaged = archive.damaged(&name);
-            let mut reader = fetched.reader?;
-            while let Some(head) = reader.change().map_err(&damaged)? {
-                // Change files may overlap.
-                let is_new = head.index > self.mirror.index.max(self.reached.index());
-                if is_new {
-                    observer.before_commit(&mut self.mirror, head.index).map_err(Unreadable::Failed)?;
-                }
-                for number in head.numbers {
-                    reader.page(&mut page).map_err(&damaged)?;
-                    if is_new {
-                        self.mirror.write(number, &page).map_err(unwritable)?;
-                    }
-                }
-                if is_new {
-                    let step = self.mirror.end_commit(head.index, head.time_ms).map_err(unwritable)?;
-                    if observer.after_step(&mut self.mirror, &step).map_err(Unreadable::Failed)?.is_break() {
-                        return Ok(ControlFlow::Break(()));
-                    }
-                }
-            }
-            let recorded = reader.finish().map_err(&damaged)?;
-            if recorded.zip(self.mirror.digest()).is_some_and(|(recorded, own)| recorded != own) {
-                // The observer has seen states that never existed, so this cannot count as a gap.
-                let problem =
-                    damaged(io::Error::other("it does not continue the history of the files before it"));
-                return Err(Unreadable::Failed(followed_by(
-                    problem,
-                    "Check the backup with `backup verify`",
-                )));
-            }
-            done += size_of(&fetched.change_file);
-            progress.update(done, total);
+    /// Works like [`HistoryReplay::run`] for an observer that selects commits by their times. Fails if the
+    /// times contradict each other.
+    pub fn run_by_time(&mut self, observer: &mut dyn Observer, activity: &str) -> Result<()> {
+        if let Some(point) = self.history.contents.contradiction_from(self.reached.index()) {
+            return Err(contradictory_times(point.index()));
         }
-        Ok(ControlFlow::Continue(()))
-    }
-
-    /// Continues with the next readable base backup, if there is one.
-    fn jump_to_base_backup(&mut self) -> Result<Option<Step>> {
-        let contents = &self.history.contents;
-        let reached = self.mirror.index.max(self.reached.index());
-        for copy in contents.base_backups.iter().filter(|copy| copy.index() > reached) {
-            self.is_interrupted = true;
-            if let Some(step) = self.history.load(&mut self.mirror, *copy)? {
-                return Ok(Some(self.end_gap(step, *copy)));
-            }
-        }
-        Ok(None)
+        self.run(&mut TimeCheck { observer, latest_ms: 0 }, activity)
     }
 
     fn end_gap(&mut self, mut step: Step, end: Point) -> Step {

@@ -53,15 +53,18 @@ fn done(response: Response) -> Result<(), Error> {
 
 /// Returns the requests that report the ages of backups, in groups that can be sent before their responses
 /// are read.
-fn backup_notices(ages: &[(String, Duration)]) -> Vec<Vec<Request>> {
+fn backup_notices(location: &str, ages: &[(String, Duration)]) -> Vec<Vec<Request>> {
     /// The responses to this many requests fit into a socket buffer.
     const NOTICES_AT_ONCE: usize = 256;
 
-    let request = |(name, age): &(String, Duration)| Request::BackupStored {
+    let request = |(number, (name, age)): (usize, &(String, Duration))| Request::BackupStored {
         age_ms: age.as_millis().try_into().unwrap_or(u64::MAX),
         name: name.clone().into(),
+        location: location.to_owned().into(),
+        is_last: number + 1 == ages.len(),
     };
-    ages.chunks(NOTICES_AT_ONCE).map(|group| group.iter().map(request).collect()).collect()
+    let requests: Vec<_> = ages.iter().enumerate().map(request).collect();
+    requests.chunks(NOTICES_AT_ONCE).map(<[Request]>::to_vec).collect()
 }
 
 fn about_move(action: MoveAction, id: u64, address: &str) -> Request {
@@ -263,13 +266,25 @@ impl Client {
         self.ask(address, Request::EndTransaction { id }).await.and_then(done)
     }
 
+    /// Makes the server at `address` forget the reports of the backup at `location` that the leader has not
+    /// saved. Used by the `dqlite` command.
+    #[doc(hidden)]
+    pub async fn retire_backup_at(&self, address: &str, location: &str) -> Result<(), Error> {
+        self.ask(address, Request::RetireBackup { location: location.to_owned().into() }).await.and_then(done)
+    }
+
     /// Works like [`Client::note_backups`], but reports to the server at `address`, and tries only once. Used
     /// by the `dqlite` command.
     #[doc(hidden)]
-    pub async fn note_backups_at(&self, address: &str, ages: &[(String, Duration)]) -> Result<(), Error> {
+    pub async fn note_backups_at(
+        &self,
+        address: &str,
+        location: &str,
+        ages: &[(String, Duration)],
+    ) -> Result<(), Error> {
         let noting = async {
             let mut connection = self.dial(address).await?;
-            for requests in backup_notices(ages) {
+            for requests in backup_notices(location, ages) {
                 connection.call_all(&requests).await?;
             }
             Ok(())
@@ -278,14 +293,15 @@ impl Client {
     }
 
     /// Reports to the leader that a backup contains everything that was committed to each of these databases
-    /// up to the given time ago. Used by the `dqlite` command.
+    /// up to the given time ago. `location` is empty unless the backup is continuous. Used by the `dqlite`
+    /// command.
     #[doc(hidden)]
-    pub async fn note_backups(&self, ages: &[(String, Duration)]) -> Result<(), Error> {
+    pub async fn note_backups(&self, location: &str, ages: &[(String, Duration)]) -> Result<(), Error> {
         let router = &self.pool.router;
         let note = |deadline| async move {
             let mut connection = router.connect_to_leader(deadline).await?;
             let peer = ChosenServer::of(&connection);
-            for requests in backup_notices(ages) {
+            for requests in backup_notices(location, ages) {
                 router.supervise(&peer, deadline_after(self.timeout), connection.call_all(&requests)).await?;
             }
             Ok(())

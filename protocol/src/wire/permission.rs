@@ -162,7 +162,7 @@ pub fn part_of(table: &str) -> TablePart {
         "dqlite_status" => TablePart::Columns(POSITION_COLUMNS),
         "dqlite_databases" => TablePart::RowsBy("name"),
         "dqlite_blockers" | "dqlite_connections" | "dqlite_statements" | "dqlite_digests"
-        | "dqlite_totals" => TablePart::RowsBy("database"),
+        | "dqlite_totals" | "dqlite_backups" => TablePart::RowsBy("database"),
         _ => TablePart::Nothing,
     }
 }

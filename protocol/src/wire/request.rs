@@ -73,7 +73,7 @@ use crate::codec::{Reader, Truncated, Writer};
 /// The tables that describe a node. CLUSTER returns table `n` for the format [`STATUS_FORMAT`] plus `n`.
 /// These formats are our extension. C dqlite replies to them with a failure, or up to 1.11 with the list of
 /// servers.
-pub const STATUS_TABLES: [&str; 10] = [
+pub const STATUS_TABLES: [&str; 11] = [
     "dqlite_status",
     "dqlite_servers",
     "dqlite_connections",
@@ -84,6 +84,7 @@ pub const STATUS_TABLES: [&str; 10] = [
     "dqlite_digests",
     "dqlite_blockers",
     "dqlite_totals",
+    "dqlite_backups",
 ];
 
 /// The `format` of CLUSTER for the first of the [`STATUS_TABLES`]. It is "status" in ASCII, with the number
@@ -101,8 +102,13 @@ pub const DIGEST_FORMAT: u64 = 0x6469_6765_7374_0000;
 const END_TRANSACTION_FORMAT: u64 = u64::from_be_bytes(*b"rollback");
 
 /// The `format` of CLUSTER that makes it the request BACKUP_STORED. A u64 age in milliseconds and the name of
-/// a database follow, and the response is EMPTY.
+/// a database follow, and the response is EMPTY. A continuous backup appends its location as a text, and a
+/// u64 that is 1 in the last request of a report. Release 0.4.0 ignores these two fields.
 const BACKUP_STORED_FORMAT: u64 = u64::from_be_bytes(*b"backedup");
+
+/// The `format` of CLUSTER that makes it the request RETIRE_BACKUP. The location of a backup follows as a
+/// text, and the response is EMPTY.
+const RETIRE_BACKUP_FORMAT: u64 = u64::from_be_bytes(*b"retire\0\0");
 
 /// The `format` of CLUSTER that makes it the request ROLES. A blob follows, and the response is FILES.
 /// `src/node/roles/exchange.rs` describes both.
@@ -317,6 +323,15 @@ pub enum Request {
         age_ms: u64,
         /// Name of the database.
         name: Bytes,
+        /// Location of a continuous backup. Empty for any other copy.
+        location: Bytes,
+        /// Whether this request ends a report about several databases, which the leader may then save.
+        is_last: bool,
+    },
+    /// RETIRE_BACKUP, which makes a node forget the unsaved reports of a continuous backup.
+    RetireBackup {
+        /// Location of the backup.
+        location: Bytes,
     },
     /// ROLES, with which two servers exchange what automatic role management needs to know.
     Roles {
@@ -500,6 +515,7 @@ impl Request {
             | Request::Digest { .. }
             | Request::EndTransaction { .. }
             | Request::BackupStored { .. }
+            | Request::RetireBackup { .. }
             | Request::Roles { .. }
             | Request::Keep(_)
             | Request::Outcome(_)
@@ -590,10 +606,12 @@ impl Request {
             }
             Request::Keep(keep) => keep.encode(out),
             Request::Roles { history } => encode_roles(history, out),
-            Request::BackupStored { age_ms, name } => {
-                out.put_u64_le(BACKUP_STORED_FORMAT);
-                out.put_u64_le(*age_ms);
-                out.put_text(name);
+            Request::BackupStored { age_ms, name, location, is_last } => {
+                encode_backup_stored(*age_ms, name, location, *is_last, out);
+            }
+            Request::RetireBackup { location } => {
+                out.put_u64_le(RETIRE_BACKUP_FORMAT);
+                out.put_text(location);
             }
             Request::Changes { after, wait_ms, name, extras } => {
                 out.put_u64_le(CHANGES_FORMAT);
@@ -682,7 +700,8 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
             DIGEST_FORMAT => Request::Digest { index: body.u64()?, name: body.text()? },
             END_TRANSACTION_FORMAT => Request::EndTransaction { id: body.u64()? },
             KEEP_FORMAT => Request::Keep(Keep::decode(body)?),
-            BACKUP_STORED_FORMAT => Request::BackupStored { age_ms: body.u64()?, name: body.text()? },
+            BACKUP_STORED_FORMAT => decode_backup_stored(body)?,
+            RETIRE_BACKUP_FORMAT => Request::RetireBackup { location: body.text()? },
             ROLES_FORMAT => Request::Roles { history: body.blob()? },
             PATIENCE_FORMAT => Request::Patience { wait_ms: body.u64()?.try_into().unwrap_or(u32::MAX) },
             OPTIONS_FORMAT => Request::Options {
@@ -704,6 +723,24 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
         RequestType::Describe => Request::Describe { format: body.u64()? },
         RequestType::Weight => Request::Weight { weight: body.u64()? },
     })
+}
+
+fn encode_backup_stored(age_ms: u64, name: &[u8], location: &[u8], is_last: bool, out: &mut BytesMut) {
+    out.put_u64_le(BACKUP_STORED_FORMAT);
+    out.put_u64_le(age_ms);
+    out.put_text(name);
+    if !location.is_empty() {
+        out.put_text(location);
+        out.put_u64_le(is_last.into());
+    }
+}
+
+fn decode_backup_stored(body: &mut Reader) -> Result<Request, Truncated> {
+    let age_ms = body.u64()?;
+    let name = body.text()?;
+    let (location, is_last) =
+        if body.remaining() > 0 { (body.text()?, body.u64()? != 0) } else { (Bytes::new(), false) };
+    Ok(Request::BackupStored { age_ms, name, location, is_last })
 }
 
 fn decode_statement(schema: Schema, body: &mut Reader) -> Result<PreparedStatementBody, Truncated> {

@@ -209,7 +209,7 @@ const METRICS: [Metrics; 7] = [
             (
                 "dqlite_database_backup_age_seconds",
                 Seconds("backup_age_ms"),
-                "Age of the newest state that a backup has reported to this node as stored.",
+                "Age of the continuous backup that is furthest behind, or else of the newest copy.",
             ),
         ],
     ),

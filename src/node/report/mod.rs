@@ -24,7 +24,7 @@
 //! | `comparison`, `divergence` | compare the database checksums of the servers; repeat that periodically |
 //! | `failure_domains` | detects that one failure domain holds the quorum |
 //! | `damage`, `loss_alarm` | remember damaged files; warn that acknowledged writes may be lost |
-//! | `backups` | remembers the age of each database's newest backup |
+//! | `backups` | remembers the age of each backup |
 //! | `names` | converts database names to valid UTF-8 |
 
 mod backlog;
@@ -90,7 +90,7 @@ pub struct NodeRecords {
     pub sessions: Arc<Sessions>,
     /// Timer of the periodic checks, to which the threads report their activity.
     pub housekeeping: Housekeeping,
-    /// Age of the newest backup of each database.
+    /// Ages of the backups of each database.
     pub backups: Backups,
     /// TLS configuration of the node, if it uses TLS.
     pub tls: OnceLock<Arc<Tls>>,

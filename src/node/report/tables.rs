@@ -207,6 +207,8 @@ const DATABASES: &[(&str, &str)] = &[
     ("client_memory", "INTEGER"),
 ];
 
+const BACKUPS: &[(&str, &str)] = &[("database", "TEXT"), ("location", "TEXT"), ("age_ms", "INTEGER")];
+
 const EVENTS: &[(&str, &str)] =
     &[("number", "INTEGER"), ("time", "TEXT"), ("level", "TEXT"), ("text", "TEXT")];
 
@@ -263,6 +265,7 @@ pub fn tables(sources: &ReportSources) -> Vec<Arc<VirtualTable>> {
         (DIGESTS, |sources| digest_rows(&sources.records, &sources.registry)),
         (BLOCKERS, blockers),
         (TOTALS, totals),
+        (BACKUPS, backups),
     ];
     let tables = STATUS_TABLES.into_iter().zip(contents).map(|(name, (columns, compute))| {
         let sources = sources.clone();
@@ -558,11 +561,34 @@ fn blockers(sources: &ReportSources) -> TableRows {
     sources.records.sessions.blockers().into_iter().map(row).collect()
 }
 
+/// Returns whether this server has the data. A spare gets no reports, and does not learn that a backup has
+/// been retired.
+fn knows_backups(sources: &ReportSources) -> bool {
+    sources.membership.role_of(sources.membership.own_id()).is_some_and(|role| role != RaftRole::Spare)
+}
+
+fn backups(sources: &ReportSources) -> TableRows {
+    let mut rows = TableRows::new();
+    if knows_backups(sources) {
+        for database in sources.registry.vfs().databases().iter().filter(|database| database.exists()) {
+            for (location, age) in sources.records.backups.continuous(database.name()) {
+                rows.push(vec![
+                    TableCell::Text(database.name().into()),
+                    text_or_null(&location),
+                    milliseconds(age),
+                ]);
+            }
+        }
+    }
+    rows
+}
+
 /// Returns the rows of `dqlite_databases`, with the committed sizes. The databases are read from the VFS,
 /// because the registry's lock must not be taken while an SQLite connection is locked.
 fn databases(sources: &ReportSources) -> TableRows {
     let bytes = |pages: u32| TableCell::from(u64::from(pages) * PAGE_SIZE as u64);
     let databases = sources.registry.vfs().databases();
+    let knows_backups = knows_backups(sources);
     let mut client_memory = HashMap::<_, u64>::new();
     for (_, activity) in sources.records.sessions.all() {
         let size = activity.memory(MemoryPool::Heap) + activity.memory(MemoryPool::Buffers);
@@ -581,7 +607,7 @@ fn databases(sources: &ReportSources) -> TableRows {
             database.damaged_page().map(u64::from).into(),
             (page_clients as u64).into(),
             (history_size as u64).into(),
-            sources.records.backups.age(database.name()).map(milliseconds).into(),
+            sources.records.backups.age(database.name()).filter(|_| knows_backups).map(milliseconds).into(),
             database.old_pages_size().into(),
             sources.registry.shown_size_limit(database.name()).into(),
             client_memory.get(database.name()).copied().unwrap_or(0).into(),

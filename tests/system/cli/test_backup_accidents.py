@@ -3,6 +3,7 @@
 import errno
 import json
 import random
+import re
 import shutil
 import sqlite3
 import subprocess
@@ -185,6 +186,8 @@ class Scene:
     def await_exact_times(self):
         """Waits until a restore by time gives the newest state, as it must once the backup has healed."""
         moment, _, rows = self.states[-1]
+        self.advance(6 * MINUTE)
+        self.update()
         wait_for("exact times", lambda: self.restore(f"--at=@{int(moment)}")[0] == rows)
 
     def check(self):
@@ -194,6 +197,7 @@ class Scene:
         self.calm()
         self.advance(10 * MINUTE)
         self.commit()
+        self.await_exact_times()
         self.stop()
         for moment, index, rows in self.states:
             assert self.restore(f"--index={index}")[0] == rows
@@ -205,8 +209,8 @@ class Scene:
         assert code == 0, output
         assert not {"failed", "copy_failed", "prune_failed"} & set(self.events())
 
-    def has_age(self):
-        return self.sql("SELECT count(backup_age_ms) FROM dqlite_databases WHERE name = 'app'") == "1"
+    def age_s(self):
+        return int(self.sql("SELECT backup_age_ms / 1000 FROM dqlite_databases WHERE name = 'app'"))
 
 
 @pytest.fixture
@@ -278,6 +282,74 @@ def test_a_wrong_clock_that_backup_and_leader_share_hides_nothing(scene, error_s
     scene.check()
 
 
+@scenes("cron-directory", "one-bucket", "all-directory", gate="cron-directory")
+@pytest.mark.parametrize("is_dropped", [False, True], ids=["written", "dropped"])
+def test_a_jump_of_all_clocks_costs_at_most_a_quarter_of_the_retention(scene, is_dropped):
+    scene.options = ["--keep=8d"]
+    for _ in range(5):
+        scene.commit()
+        scene.stop()
+        scene.advance(DAY + MINUTE)
+    scene.sql("CREATE TABLE t (v)", "other")
+    if is_dropped:
+        assert scene.call("database", "drop", "-s", scene.node.address, "app", "--yes")[0] == 0
+
+    def run_after(seconds):
+        scene.stop()
+        scene.advance(seconds)
+        scene.sql("INSERT INTO t VALUES (1)", "other" if is_dropped else "app")
+        before = scene.events()
+        if scene.kind == "cron":
+            scene.update()
+        else:
+            scene.start()
+            wait_for("the work", lambda: (scene.events() - before)["deleted" if is_dropped else "copied"])
+            scene.stop()
+
+    for seconds in 0, YEAR, *([] if scene.kind != "cron" else [HOUR, HOUR]):
+        run_after(seconds)
+    for _, index, rows in scene.states:
+        assert scene.restore(f"--index={index}")[0] == rows
+    # If the clocks were right, the old states expire as the backup goes on.
+    for _ in range(3):
+        run_after(2 * DAY)
+    _, said = scene.restore(f"--index={scene.states[0][1]}")
+    assert re.search("begins later|nothing is there|no complete base", said), said
+
+
+@scenes(gate="cron-directory")
+def test_a_restore_fails_for_a_time_after_the_end_of_the_backup(scene):
+    scene.commit()
+    scene.stop()
+    scene.advance(3 * DAY)
+    scene.sql("INSERT INTO t VALUES (1)")
+    live = "-s", scene.node.address, "--yes"
+    for destination in ["--to-file=state.db"], [*live, "--to-database=app"], [*live, "--all"]:
+        for output in [], ["--json"]:
+            source = f"--from-backup={scene.place if '--all' in destination else scene.folder}"
+            code, said = scene.call("restore", source, "--at=10 minutes ago", *destination, *output)
+            assert code == 1 and "the backup ends at" in said and "--at now" in said, said
+    assert scene.sql("SELECT count(*) FROM t") == "2" and not (scene.work / "state.db").exists()
+    assert "needs its offset" in scene.restore(f"--at=@{int(scene.now()) + HOUR}")[1]
+    rows, said = scene.restore("--at=now")
+    assert rows == 1 and "which was 3 days ago" in said, said
+
+
+@scenes("cron-directory", gate="cron-directory")
+@pytest.mark.parametrize("error_s", [8 * HOUR, -YEAR])
+def test_an_undo_selects_no_commit_by_contradictory_times(scene, error_s):
+    scene.commit()
+    since = f"--since=@{int(scene.now())}"
+    undo = "undo", "-s", scene.node.address, "app", "--from-backup=place", "--dry-run"
+    search = *undo, "--was-true=SELECT count(*) = 1 FROM t"
+    scene.calm()
+    assert scene.call(*search, since)[0] == 0
+    scene.wrong_clock("both", error_s)
+    for option in since, f"--until=@{int(scene.now()) + DAY}":
+        code, said = scene.call(*search, option)
+        assert code == 1 and "contradictory times" in said and "--index" in said, said
+
+
 @scenes("cron-directory")
 def test_a_database_that_was_created_under_a_wrong_clock_is_not_left_out(scene, launch):
     scene.commit()
@@ -290,7 +362,10 @@ def test_a_database_that_was_created_under_a_wrong_clock_is_not_left_out(scene, 
     code, output = scene.call(*restore, f"--at=@{int(scene.now())}")
     assert code == 1 and "left out" not in output, output
     scene.commit()
-    code, output = scene.call(*restore, f"--at=@{int(scene.now()) + 1}")
+    moment = int(scene.now()) + 1
+    scene.advance(MINUTE)
+    scene.update()
+    code, output = scene.call(*restore, f"--at=@{moment}")
     assert code == 0 and "Restored 2 databases" in output, output
 
 
@@ -369,13 +444,13 @@ def test_a_storage_that_refuses_all_files_gets_few_base_backups_and_no_low_age(s
         codes.append(scene.run_once())
     assert codes == [0, 0, 1, 1] and "have not helped" in whole_lines(scene.log)
     scene.node.kill()
-    scene.node.launch()
     scene.advance(MINUTE)
+    scene.node.launch()
     assert scene.run_once() == 1
-    assert not scene.has_age()
+    assert scene.age_s() >= MINUTE
     scene.refuse("", None)
     scene.update()
-    assert scene.has_age()
+    assert scene.age_s() < MINUTE
 
 
 @scenes("one-bucket", "all-bucket")
@@ -422,8 +497,10 @@ def test_the_rows_of_an_emptied_database_expire(scene, way):
     scene.advance(DAY)
     scene.update()
     wait_for("a base backup", lambda: scene.events()["copied"] == 2)
-    scene.advance(31 * DAY)
-    scene.update()
+    for _ in range(5):
+        scene.advance(7 * DAY)
+        scene.stop()
+        scene.update()
     wait_for("the pruning", lambda: "begins later" in scene.restore(f"--index={scene.states[0][1]}")[1])
     assert scene.restore("--at=now")[0] is None
     assert not {"failed", "copy_failed", "deleted"} & set(scene.events())

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import signal
 import sqlite3
 import subprocess
 
@@ -12,19 +11,6 @@ import pytest
 from cluster import PATIENCE_S, wait_for
 from harness.backups import DUMP, with_certificates
 from logs import whole_lines
-
-# Kills the backup before a copy that has taken the space of changes gets its name.
-CRASH_AT_NEW_BASE = """
-#include <fcntl.h>
-#include <signal.h>
-#include <stdio.h>
-#include <string.h>
-
-int rename(const char *from, const char *to) {
-    if (strstr(from, "disk/backup/base.partial")) raise(SIGKILL);
-    return renameat(AT_FDCWD, from, AT_FDCWD, to);
-}
-"""
 
 
 def fill(disk):
@@ -126,7 +112,7 @@ def test_continuous_backup_on_a_full_disk(work, stage, node):
 @pytest.mark.takes(10)
 @pytest.mark.inside("small_disks")
 @pytest.mark.parametrize("what", ["app", "--all"], ids=["one", "all"])
-def test_a_shorter_keep_frees_the_changes_after_the_only_copy(work, stage, node, what):
+def test_a_full_disk_never_costs_the_changes_after_the_only_copy(work, stage, node, what):
     disk = work / "disk"
     disk.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", disk], check=True)
@@ -141,10 +127,12 @@ def test_a_shorter_keep_frees_the_changes_after_the_only_copy(work, stage, node,
         commands.sql(change)
         assert process.wait(PATIENCE_S) == 1
     assert "shorter --keep" in whole_lines(commands.log)
+    with commands.backup("--keep", "1s") as process:
+        assert process.wait(PATIENCE_S) == 1
+    assert "Free some disk space" in whole_lines(commands.log) and commands.newest() == 5
+    (disk / "foreign").unlink()
     with commands.backup("--keep", "1s"):
-        wait_for("the pruning", lambda: "pruned" in commands.events())
         wait_for("the last change", lambda: commands.newest() == 6)
-    # The shorter retention could be stored only after the pruning had made room.
     assert (commands.root / ".retention").read_text().startswith("1000 ms")
     commands.run("backup", "verify", commands.root)
 
@@ -164,35 +152,3 @@ def test_a_full_disk_is_recognised_while_a_large_transaction_is_received(work, s
         assert process.wait(PATIENCE_S) == 1
     log = whole_lines(commands.log)
     assert "cannot spool" in log and "shorter --keep" in log, log
-
-
-@pytest.mark.takes(10)
-@pytest.mark.inside("small_disks")
-def test_a_crash_while_a_copy_takes_the_space_of_changes_leaves_no_gap(work, stage, node, run, monkeypatch):
-    disk = work / "disk"
-    temporary = work / "temporary"
-    disk.mkdir()
-    temporary.mkdir()
-    monkeypatch.setenv("TMPDIR", str(temporary))
-    run("mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", disk)
-    (work / "crash.c").write_text(CRASH_AT_NEW_BASE)
-    run("cc", "-shared", "-fPIC", "-o", work / "crash.so", work / "crash.c")
-    commands = Commands(work, stage.program, node.address)
-    commands.sql("CREATE TABLE t AS SELECT 0 AS n, randomblob(100000) AS b")
-    change = "UPDATE t SET n = n + 1, b = randomblob(100000);"
-    with commands.backup():
-        wait_for("the copy", commands.copies)
-        commands.sql(5 * change)
-    fill(disk)
-    commands.sql(change)
-    with monkeypatch.context() as patch:
-        patch.setenv("LD_PRELOAD", str(work / "crash.so"))
-        with commands.backup("--keep", "1ms") as process:
-            assert process.wait(PATIENCE_S) == -signal.SIGKILL
-    (disk / "foreign").unlink()
-    # Without the cluster, only what the backup has kept can bring its newest state back.
-    node.kill()
-    with commands.backup("--keep", "7d"):
-        wait_for("the new copy", lambda: len(commands.copies()) == 2)
-    assert commands.newest() == 5
-    assert not list(temporary.glob("dqlite-backup-*"))

@@ -69,16 +69,16 @@ def small_files(place):
     return {file for file in place.rglob("*") if file.is_file() and file.name.removesuffix(".age") in names}
 
 
-def test_a_mistyped_unit_of_keep_is_refused_or_gets_a_warning(servers, dqlite, work):
+def test_a_mistyped_unit_of_keep_is_refused(servers, dqlite, work):
     backup = "backup", *servers, "--all", "all", "--keep"
-    for keep in "6M", "1d 6 M":
-        assert "M is ambiguous" in dqlite(*backup, keep, code=2)
+    for keep in "6M", "1d 6 M", "6m", "1y6m":
+        assert "is ambiguous: write mo for months, or min for minutes" in dqlite(*backup, keep, code=2)
     assert "M is ambiguous" in dqlite("restore", "--from-backup=all", "--at=6M ago", "--to-file=a", code=2)
     assert not (work / "all").exists()
     for keep in "6mo", "1y", "1d":
         assert "warning" not in dqlite(*backup, keep)
-    assert "warning: --keep means 6 minutes" in dqlite(*backup, "6m")
-    assert "warning" in [json.loads(line)["event"] for line in dqlite(*backup, "6m", "--json").splitlines()]
+    assert "warning: --keep means 6 minutes" in dqlite(*backup, "6min")
+    assert "warning" in [json.loads(line)["event"] for line in dqlite(*backup, "6min", "--json").splitlines()]
 
 
 def test_a_dropped_database_is_recorded_and_pruned(servers, dqlite, restored, run, stage, work):
@@ -152,7 +152,8 @@ def test_a_missing_destination_and_a_relative_time_are_explained(servers, dqlite
         dqlite("restore", *servers, f"--from-backup=all/{name}", "--at=now", "--to-database=copy", "--yes")
         assert dqlite(*servers, "copy", "SELECT v FROM t") == f"{name}\n"
     restore = "restore", "--from-backup=all/shop", "--to-file=a", "--yes", "--at"
-    (time,) = re.findall(r'use --at "(.*)"', dqlite(*restore, "0 seconds ago"))
+    (time,) = re.findall(r'use --at "(.*)"', dqlite(*restore, "0 seconds ago", code=1))
+    dqlite("backup", *servers, "--all", "all")
     assert "use --at" not in dqlite(*restore, time)
 
 

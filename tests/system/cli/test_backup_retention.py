@@ -74,9 +74,9 @@ def test_only_keep_changes_the_retention(backup, dqlite, what):
     assert "retention is 186 days, as stored" in backup.update(what)
     assert backup.oldest() == oldest
     assert "retention is 186 days" in dqlite("backup", "list", "place")
-    assert "30 days, as --keep says, instead of 186 days" in backup.update(what, "--keep=30d")
+    assert "30 seconds, as --keep says, instead of 186 days" in backup.update(what, "--keep=30s")
     assert backup.oldest() > oldest
-    assert backup.retention() == (30, "given")
+    assert backup.retention() == (30_000 / DAY_MS, "given")
 
 
 @both_kinds
@@ -86,7 +86,9 @@ def test_a_missing_retention_is_inferred_once_so_that_pruning_goes_on(backup, wh
     assert backup.retention() == (None, "missing")
     assert "101 days, inferred from its oldest state" in backup.update(what, days_ago=50)
     assert backup.oldest() == oldest
-    backup.update(what)
+    # Each of the pauses counts as at most a quarter of the retention.
+    for days in 25, 0, -25, -50:
+        backup.update(what, days_ago=days)
     assert backup.oldest() > oldest
     assert backup.retention() == (101, "inferred")
 

@@ -176,10 +176,28 @@ def test_commands_say_whether_a_backup_is_encrypted(servers, dqlite):
         for verb in "list", "verify":
             assert f",{words}," in dqlite("backup", verb, place, *key)
             assert json.loads(dqlite("backup", verb, place, *key, "--json"))["encrypted"] == bool(key)
-    warning = "a.age is not encrypted, in spite of its name"
-    assert warning not in dqlite("backup", *servers, "a", "a.age", KEY)
-    assert warning in dqlite("backup", *servers, "a", "a.age")
-    assert warning in dqlite("restore", "--from-backup=secret/a", "--at=now", "--to-file=a.age", "--yes", KEY)
+
+
+def test_a_copy_replaces_only_a_copy_and_never_has_plain_data_under_the_name_of_an_encrypted_file(
+    backup, servers, dqlite, work
+):
+    (work / "link").symlink_to("a.age")
+    for name in "a.age", "a.AGE", "link":
+        for command in (
+            ["backup", *servers, "a", name],
+            ["backup", *servers, "--all", name],
+            ["restore", "--from-backup=all/a", "--at=now", "--to-file", name, "--yes", KEY],
+        ):
+            assert "would not be encrypted" in dqlite(*command, code=1)
+    assert not list(work.glob("a.*"))
+    for content in "a key\n", "SQLite format 2\0 and more":
+        (work / "other").write_text(content)
+        for key in [], [KEY]:
+            assert "neither a SQLite file nor" in dqlite("backup", *servers, "a", "other", *key, code=1)
+        assert (work / "other").read_text() == content
+    (work / "other").write_text("")
+    for key in [], [], [KEY], [KEY]:
+        dqlite("backup", *servers, "a", "other", *key)
 
 
 def test_files_of_another_backup_with_the_same_key_are_named(backup, servers, dqlite, work):

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from cluster import PATIENCE_S, wait_for
+from harness.accidents import Machine
 from harness.backups import DUMP, start_bucket
 
 SCHEMA = """
@@ -321,6 +322,51 @@ def test_gaps_and_damaged_files_hide_only_their_own_commits(serve, dqlite, work)
     newest.write_bytes(newest.read_bytes()[:-40])
     assert f"{newest.name} is damaged" in shop.undo("--index", known, "--yes")
     assert shop.rows("SELECT id FROM bill") == [(1,), (2,), (3,)]
+
+
+@pytest.mark.parametrize("sources", ["all", "first"])
+def test_restore_verify_and_undo_read_the_same_commits_after_a_damaged_merged_file(
+    serve, dqlite, run, work, monkeypatch, sources
+):
+    cluster = serve(1, "--snapshot-threshold=8", "--snapshot-trailing=8")
+    # The backup merges the files of each 20 minutes. All mistakes here fall into one such period.
+    machine = Machine(run, work, "backup")
+    for name, value in machine.env.items():
+        monkeypatch.setenv(name, value)
+    shift_s = 1201 - int(time.time()) % 1200
+    machine.set_clock(shift_s)
+    cluster.allow_elections()
+    cluster.members[0].enter = machine.enter
+    cluster.members[0].restart()
+    shop = Shop(cluster, dqlite)
+    mistakes = []
+    for number in 1, 2, 3:
+        mistakes.append(shop.commit(f"DELETE FROM bill WHERE id = {number}"))
+        shop.back_up()
+    small = set(work.glob("all/shop/changes-*"))
+    machine.set_clock(shift_s + 1500)
+    shop.commit("INSERT INTO log VALUES (1)")
+    shop.back_up()
+    added = set(work.glob("all/shop/changes-*")) - small
+    (merged,) = (file for file in added if int(file.name.split("-")[1]) < mistakes[0])
+    merged.write_bytes(merged.read_bytes()[:-1])
+    for file in small:
+        if sources == "first" and int(file.name.split("-")[2]) >= mistakes[1]:
+            file.unlink(missing_ok=True)
+    wait_for(
+        "a snapshot",
+        lambda: (
+            shop.commit("INSERT INTO log VALUES (1);" * 20)
+            and shop.rows("SELECT snapshot_index FROM dqlite_status")[0][0] > mistakes[2] + 30
+        ),
+    )
+    verified = dqlite("backup", "verify", "all", code=1)
+    assert verified.count(" is damaged") == 1 and merged.name in verified
+    for index, code in (mistakes[0], 0), (mistakes[1], int(sources == "first")):
+        restore = "restore", "--from-backup=all/shop", "--index", index, "--to-file=state.db", "--yes"
+        assert merged.name in dqlite(*restore, code=code) or index == mistakes[0]
+        output = shop.undo("--index", index, "--dry-run", code=code)
+        assert merged.name in output and ("in a gap" in output) == bool(code)
 
 
 def test_a_backup_of_another_database_or_cluster_is_refused(shop, launch, dqlite):

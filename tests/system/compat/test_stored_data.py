@@ -281,8 +281,26 @@ def test_a_backup_whose_later_files_all_have_a_time_in_the_future(site, set_cloc
         set_clock(written_at + hours * 3600)
         # To the backup, the jump of the clock looks like a restart of the leader, which loses commit times.
         dqlite("backup", *SERVERS, "--all", "backup")
-        dqlite(*SERVERS, "app", statement)
+        index = int(dqlite(*SERVERS, "app", f"{statement}; SELECT commit_index FROM dqlite_status"))
         dqlite("backup", *SERVERS, "--all", "backup")
+        assert site.restore("backup/app", f"--index={index}")[0] == after(*statements[: len(HISTORY) + hours])
     dqlite("backup", "verify", "backup")
-    site.expect_states("backup/app", statements)
+    site.expect_states("backup/app", HISTORY)
     assert site.restore("backup/app", f"--at=@{written_at + 5400}")[0] == after(*HISTORY, NEW)
+
+
+def test_a_remembered_backup_and_the_record_of_its_last_run(site, set_clock, dqlite, work):
+    written_at = site.unpack("backup-remembered")
+    set_clock(written_at + 3600)
+    site.check()
+    site.serve()
+    (backup,) = json.loads(dqlite("status", *SERVERS, "--json", "--wait=60"))["continuous_backups"]
+    assert (backup["database"], backup["location"]) == ("app", "example:/srv/backup")
+    assert backup["age_ms"] > 3_600_000
+    site.expect_and_write(*HISTORY)
+    (record,) = work.glob("backup/app/ran-*")
+    dqlite("backup", *SERVERS, "--all", "backup")
+    dqlite("backup", "verify", "backup")
+    assert site.restore("backup/app", "--at=now")[0] == after(*HISTORY, NEW)
+    dqlite("backup", *SERVERS, "--all", "backup", "--keep=1ms", "--copy-every=1ms")
+    assert not record.exists()

@@ -30,7 +30,7 @@ use anyhow::{Result, anyhow, bail};
 use dqlite::Position;
 
 use crate::backup::storage::StorageEntry;
-use crate::backup::time::{now_ms, utc};
+use crate::backup::time::{NEWEST, is_future, now_ms, utc};
 
 /// A position in the cluster's Raft log, together with a time at which that position was the newest. Points
 /// mark where the files of a backup start and end.
@@ -115,6 +115,8 @@ pub struct BackupContents {
     /// The points by which the database had been deleted. There can be several, because a database can be
     /// created again.
     pub(super) deletions: Vec<Point>,
+    /// The times of the files `ran-TIME`, in milliseconds since 1970. See the module `retention`.
+    pub(super) runs_ms: Vec<u64>,
     /// Idle time after the newest file, if the writer has recorded any without a file.
     pub progress: Option<IdleProgress>,
     /// The base backups and change files, sorted by name.
@@ -291,6 +293,11 @@ impl RestoreTarget {
     }
 }
 
+/// Returns the name of the file which records that the writer ran at `time_ms`.
+pub(super) fn run_name(time_ms: u64) -> String {
+    format!("ran-{time_ms}")
+}
+
 /// Parses a name that consists of the prefix `begin`, `N` numbers separated by hyphens, and the suffix `end`.
 fn numbers_of<const N: usize>(name: &str, begin: &str, end: &str) -> Option<[u64; N]> {
     let text = name.strip_prefix(begin)?.strip_suffix(end)?;
@@ -309,6 +316,7 @@ impl BackupContents {
                 contents.change_files.push(ChangeFileRange { after, end: Point::new(index, term, time_ms) });
             } else {
                 contents.deletions.extend(entry.name.strip_prefix("deleted-").and_then(Point::parse));
+                contents.runs_ms.extend(numbers_of(&entry.name, "ran-", "").map(|[time_ms]| time_ms));
                 contents.untimed.extend(Untimed::of(&entry.name));
                 continue;
             }
@@ -400,6 +408,22 @@ impl BackupContents {
         RestorePlan { base_backup: copy, change_files, end }
     }
 
+    /// Returns whether other change files may have commits of `change_file`.
+    pub(super) fn is_overlapped(&self, change_file: ChangeFileRange) -> bool {
+        let key = |file: &ChangeFileRange| (file.after, file.end.order());
+        let Ok(position) = self.change_files.binary_search_by_key(&key(&change_file), key) else {
+            return true;
+        };
+        let previous = position.checked_sub(1).map(|previous| self.change_files[previous]);
+        previous.is_some_and(|previous| previous.end.index() > change_file.after)
+            || self.change_files.get(position + 1).is_some_and(|next| next.after < change_file.end.index())
+    }
+
+    /// Returns whether the database was deleted at an index from `first` up to, but not including, `end`.
+    pub fn has_deletion_between(&self, first: u64, end: u64) -> bool {
+        self.deletions.iter().any(|deletion| (first..end).contains(&deletion.index()))
+    }
+
     /// Returns the total size of the files of `plan`, in bytes.
     pub fn size_of(&self, plan: &RestorePlan) -> u64 {
         let names = plan
@@ -466,11 +490,11 @@ impl BackupContents {
     }
 
     /// Selects the files from which `target` is restored, starting with the newest base backup at or before
-    /// the target. A time after the end of the backup selects the newest state.
+    /// the target. The time [`NEWEST`] selects the newest state.
     ///
     /// # Errors
     /// Fails if the target is before the first base backup, in a gap, between a deletion and the next base
-    /// backup, or an index after the end of the backup. Also fails for a time inside a span without known
+    /// backup, or after the end of the backup. Also fails for a time inside a span without known
     /// commit times.
     pub fn plan(&self, target: RestoreTarget) -> Result<RestorePlan> {
         let Some(copy) = self.base_backup_for(target) else {
@@ -510,8 +534,27 @@ impl BackupContents {
             (None, RestoreTarget::Index(index)) => {
                 Err(anyhow!("the backup does not know index {index}: it ends with {end}"))
             }
-            (None, RestoreTarget::Time(_)) => Ok(plan),
+            (None, RestoreTarget::Time(NEWEST)) => Ok(plan),
+            (None, RestoreTarget::Time(time_ms)) => Err(self.ends_before(end, time_ms)),
         }
+    }
+
+    /// Returns the error for a restore of `time_ms` from a backup that ends earlier, at `end`.
+    fn ends_before(&self, end: Point, time_ms: u64) -> anyhow::Error {
+        let advice = if is_future(time_ms) {
+            "That time is in the future: a local time needs its offset, as in 15:05:00+01:00".into()
+        } else if let Some(deletion) = self.deletion() {
+            format!("The database was deleted by {deletion}. Choose an earlier time or index")
+        } else {
+            "If the backup is running, wait until it has stored that time, and try again. For the newest \
+             state that it has, use --at now"
+                .into()
+        };
+        anyhow!(
+            "the backup ends at {} UTC, and does not reach {} UTC. {advice}",
+            utc(end.time_ms),
+            utc(time_ms)
+        )
     }
 
     /// Returns the oldest base backup that is needed to restore every state since `since_ms`. Returns `None`
@@ -557,7 +600,8 @@ impl BackupContents {
         let names = copies
             .map(|copy| copy.base_backup_name())
             .chain(change_files.map(|change_file| change_file.name()));
-        let names = names.chain(spans.map(|span| span.name()));
+        let runs = self.runs_ms.iter().filter(|time_ms| **time_ms <= since_ms.min(oldest.time_ms));
+        let names = names.chain(spans.map(|span| span.name())).chain(runs.copied().map(run_name));
         names.chain(deletions.into_iter().map(|deletion| deletion.deletion_name())).collect()
     }
 

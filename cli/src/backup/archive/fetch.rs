@@ -11,7 +11,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Seek};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
@@ -42,7 +42,20 @@ pub struct ChangeFileFetcher<'a> {
 pub struct FetchedChangeFile {
     /// The range of the requested file, or of its replacement.
     pub change_file: ChangeFileRange,
-    pub reader: Result<ChangeFileReader, Unreadable>,
+    /// The stored bytes, for [`Archive::read_change_file`].
+    pub file: Result<File, Unreadable>,
+}
+
+impl Archive {
+    /// Starts to decode `file`, which covers `change_file`, from its beginning.
+    pub(super) fn read_change_file(
+        &self,
+        change_file: ChangeFileRange,
+        mut file: &File,
+    ) -> Result<ChangeFileReader, Unreadable> {
+        let rewound = file.rewind().and_then(|()| file.try_clone());
+        Ok(ChangeFileReader::new(self.decrypt(&change_file.name(), rewound)?, change_file))
+    }
 }
 
 impl<'a> ChangeFileFetcher<'a> {
@@ -90,7 +103,7 @@ impl<'a> ChangeFileFetcher<'a> {
     }
 
     /// Opens `change_file`. If that file has been replaced, opens the replacement and updates `change_file`.
-    fn open(&mut self, change_file: &mut ChangeFileRange) -> Result<ChangeFileReader, Unreadable> {
+    fn open(&mut self, change_file: &mut ChangeFileRange) -> Result<File, Unreadable> {
         let mut file = self.await_download().unwrap_or_else(|| self.archive.open_stored(&change_file.name()));
         for _ in 0..REPLACEMENTS_MAX {
             if !file.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
@@ -104,7 +117,7 @@ impl<'a> ChangeFileFetcher<'a> {
             }
             file = self.archive.open_stored(&replacement.name());
         }
-        Ok(ChangeFileReader::new(self.archive.decrypt(&change_file.name(), file)?, *change_file))
+        file.map_err(|error| self.archive.unopened(&change_file.name(), error))
     }
 }
 
@@ -115,7 +128,7 @@ impl Iterator for ChangeFileFetcher<'_> {
         self.start_downloads();
         let mut change_file = *self.remaining.first()?;
         self.remaining = &self.remaining[1..];
-        let reader = self.open(&mut change_file);
-        Some(FetchedChangeFile { change_file, reader })
+        let file = self.open(&mut change_file);
+        Some(FetchedChangeFile { change_file, file })
     }
 }

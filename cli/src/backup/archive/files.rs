@@ -276,6 +276,11 @@ impl Archive {
         &self.destination.location
     }
 
+    /// Returns the name under which the cluster remembers this backup.
+    pub fn global_name(&self) -> String {
+        self.destination.storage.global_name()
+    }
+
     /// Returns the format version that the backup had when it was opened.
     pub fn version(&self) -> u32 {
         self.destination.version
@@ -388,24 +393,13 @@ impl Archive {
     }
 
     /// Compresses `from` into a temporary file, which [`Archive::add_base_backup`] can store as the base
-    /// backup at `point`.
+    /// backup at `point`, and reads the file back.
     pub fn prepare_base_backup(&self, from: &BaseBackupSource, point: Point) -> Result<PreparedBaseBackup> {
-        self.prepare_base_backup_with("copy.partial", point, |to| self.compress(from, to, point))
-    }
-
-    /// Prepares the base backup at `point`, whose final bytes `write` produces, and reads the file back.
-    /// `name` is the temporary name of the file.
-    pub(super) fn prepare_base_backup_with(
-        &self,
-        name: &str,
-        point: Point,
-        write: impl FnOnce(&File) -> io::Result<()>,
-    ) -> Result<PreparedBaseBackup> {
         let mut prepared =
-            PreparedBaseBackup { path: self.path(name), point, digest: RunningDigest::default() };
+            PreparedBaseBackup { path: self.path("copy.partial"), point, digest: RunningDigest::default() };
         let path = &prepared.path;
         remove(path);
-        create(path).and_then(|to| write(&to)).map_err(at(path.display()))?;
+        create(path).and_then(|to| self.compress(from, &to, point)).map_err(at(path.display()))?;
         prepared.digest = BackupDestination::read_back(path, |file| {
             let plaintext = self.destination.plaintext(&point.base_backup_name(), file)?;
             BaseBackupReader::new(plaintext, self.database()).check()
@@ -518,7 +512,7 @@ impl Archive {
 
     /// Compresses the complete SQLite file `from` into `to`, in the format of the base backup at `point`.
     /// Also encrypts it if the backup has a key.
-    pub(super) fn compress(&self, from: &BaseBackupSource, to: &File, point: Point) -> io::Result<()> {
+    fn compress(&self, from: &BaseBackupSource, to: &File, point: Point) -> io::Result<()> {
         let mut encoder =
             encoder(EncryptingSink::new(to.try_clone()?, self.destination.key)?, BlockMode::Independent);
         let mut progress = ProgressLine::if_slow(&format!("compressing {}", self.database()));

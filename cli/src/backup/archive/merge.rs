@@ -34,13 +34,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 
 use super::contents::{BackupContents, ChangeFileRange, Point, RestoreTarget};
-use super::data_files::{ChangeFileReader, ChangeFileWriter};
-use super::digest::RunningDigest;
+use super::data_files::{ChangeFileReader, ChangeFileWriter, ChangeHeader};
+use super::digest::{DatabasePage, RunningDigest};
 use super::errors::{Unreadable, at};
 use super::fetch::ChangeFileFetcher;
 use super::files::Archive;
 use super::merge_plan::{CoveringFile, MergeTimes, covering_files, merge_groups};
-use super::replay::Replay;
+use super::replay::{CommitReader, Replay};
 
 /// A base backup larger than this many bytes is read only for merges that save [`SAVED_FILES_MIN`] files.
 const SMALL_BASE_BACKUP_SIZE: u64 = 1 << 20;
@@ -276,7 +276,7 @@ impl MergePass<'_> {
         let mut replay = match self.memory.replayed.as_ref().filter(|_| is_resumed) {
             Some((index, digest)) => Replay::resume(archive, *index, digest.clone()),
             None => {
-                let replay = Replay::begin(archive, copy, None)?;
+                let replay = Replay::begin(archive, copy)?;
                 self.memory.replayed = Some((replay.reached, replay.digest.clone()));
                 replay
             }
@@ -290,7 +290,7 @@ impl MergePass<'_> {
             if !merged.covers(fetched.change_file) {
                 return Ok(false);
             }
-            replay.apply(fetched, Some(&mut writer))?;
+            let _ = replay.apply(fetched.change_file, &fetched.file?, &mut writer)?;
         }
         if replay.reached != merged.end.index() {
             return Ok(false);
@@ -301,6 +301,21 @@ impl MergePass<'_> {
             self.memory.uploaded.insert(merged.name());
         }
         Ok(true)
+    }
+}
+
+/// Appends the commits that the merged file does not have yet.
+impl CommitReader for ChangeFileWriter {
+    fn begin_commit(&mut self, head: &ChangeHeader, _is_new: bool) -> Result<bool> {
+        let is_missing = self.last < head.index;
+        if is_missing {
+            self.write_header(head).map_err(at("cannot write the merged file"))?;
+        }
+        Ok(is_missing)
+    }
+
+    fn page(&mut self, _number: u32, page: &DatabasePage) -> Result<()> {
+        self.write(page).map_err(at("cannot write the merged file"))
     }
 }
 

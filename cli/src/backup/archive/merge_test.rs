@@ -93,6 +93,10 @@ impl Storage for MemoryBucket {
         }
     }
 
+    fn global_name(&self) -> String {
+        "memory".into()
+    }
+
     fn is_remote(&self) -> bool {
         true
     }
@@ -177,7 +181,7 @@ fn restored(archive: &Archive, target: RestoreTarget) -> Result<(u64, u64, u64)>
 fn assert_restores(archive: &Archive, indexes: impl IntoIterator<Item = u64>) {
     for index in indexes {
         let time_ms = point(index).time_ms;
-        for target in [RestoreTarget::Index(index), RestoreTarget::Time(time_ms + 8999)] {
+        for target in [RestoreTarget::Index(index), RestoreTarget::Time(time_ms)] {
             assert_eq!(restored(archive, target).unwrap(), (index, time_ms, digest_at(index)), "{target:?}");
         }
     }
@@ -368,7 +372,7 @@ fn a_refused_file_counts_as_damaged_unless_the_storage_refuses_everything() {
         backup.writer.remove_change_file(range(1, 2)).unwrap();
         assert!(backup.pass(DAY_MS).unwrap().newest_damage.is_some());
         backup.bucket.0.lock().refused = Some((String::new(), io::ErrorKind::PermissionDenied));
-        assert!(matches!(Replay::begin(&reader, point(5), None), Err(Unreadable::Failed(_))));
+        assert!(matches!(Replay::begin(&reader, point(5)), Err(Unreadable::Failed(_))));
     }
 }
 
@@ -382,7 +386,7 @@ fn files_that_are_pruned_during_a_verification_are_no_damage() {
         let mut read_files = 0;
         let prune = |_: &str| {
             if read_files == pruned_after {
-                backup.writer.prune(point(5).time_ms).unwrap();
+                backup.writer.prune_checked(point(5).time_ms).unwrap();
             }
             read_files += 1;
         };
@@ -391,19 +395,24 @@ fn files_that_are_pruned_during_a_verification_are_no_damage() {
     let backup = TestBackup::new(None, 1, 7);
     backup.add_copy(5);
     let reader = backup.reader();
-    backup.writer.prune(point(5).time_ms).unwrap();
+    backup.writer.prune_checked(point(5).time_ms).unwrap();
     backup.writer.remove_change_file(range(5, 6)).unwrap();
     assert_eq!(reader.verify(&reader.contents().unwrap(), |_| ()).unwrap().len(), 1, "this file was needed");
 }
 
 #[test]
-fn a_restore_by_time_gets_past_a_file_whose_name_has_too_late_a_time() {
+fn a_restore_by_time_gives_no_older_state_after_a_file_whose_name_has_too_late_a_time() {
     let backup = TestBackup::new(None, 1, 2);
     backup.add_change_file(range(2, 3), digest_at(3));
     let idle = backup.writer.begin_change_file(3).unwrap();
     backup.writer.store_change_file(idle, Point::new(3, 1, 8 * HOUR_MS), digest_at(3)).unwrap();
     (3..6).for_each(|after| backup.add_change_file(range(after, after + 1), digest_at(after + 1)));
-    assert_restores(&backup.reader(), 1..=6);
+    assert_restores(&backup.reader(), 1..=3);
+    // Nothing shows which time is the wrong one, so the restore only names the index that it has reached.
+    for index in 4..=6 {
+        let problem = restored(&backup.reader(), RestoreTarget::Time(point(index).time_ms)).unwrap_err();
+        assert!(render(&problem).contains(&format!("contradictory times near index {index},")), "{problem}");
+    }
 }
 
 #[test]
@@ -482,7 +491,8 @@ fn an_old_base_backup_is_renewed_for_as_long_as_a_kept_state_needs_it() {
             backup.writer.renew_file(&file).unwrap();
             renewed_on.push(day);
         }
-        restored(&backup.reader(), RestoreTarget::Time(kept_since_ms)).unwrap();
+        let end_ms = backup.reader().contents().unwrap().newest().unwrap().time_ms;
+        restored(&backup.reader(), RestoreTarget::Time(kept_since_ms.min(end_ms))).unwrap();
     }
     // The days 55 and 70 renew the second base backup.
     assert_eq!(renewed_on, [15, 30, 45, 55, 70]);

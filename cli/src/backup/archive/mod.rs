@@ -21,6 +21,7 @@
 //! untimed-INDEX-TERM-TIME-INDEX-TERM-TIME
 //!                                     the commit times between these two points are unknown, so a state
 //!                                     between them can be selected only by index, not by time
+//! ran-TIME                            the writer ran at this time, which counts towards the age of states
 //! format                              format version: "2", or "3" if encrypted; missing in version 1
 //! database                            name of the database
 //! cluster                             the random id of the cluster that the data comes from
@@ -82,20 +83,18 @@
 //! | `listing`, `fetch` | list only the files that a command needs; download change files in parallel |
 //! | `contents` | computes from the file names which states can be restored |
 //! | `timeline` | copes with times that come from a wrong clock |
-//! | `replay`, `verify` | restore a state; check all files |
-//! | `commits` | opens the files for `dqlite undo`, which reads each commit |
+//! | `replay`, `sequence` | decode files into commits; choose the files, and go on after damage |
+//! | `restore`, `verify` | restore a state; check all files |
 //! | `digest` | computes a checksum of the database that can be compared with the servers' checksum |
 //! | `retention` | removes old files |
 //! | `retention_record` | the file `.retention` |
 //! | `merge_plan`, `merge` | choose small change files, and merge them into larger ones |
 //! | `renewal` | uploads old files again before a lifecycle rule of the bucket expires them |
 //! | `large_turn` | limits the temporary space that all databases use together |
-//! | `rebase` | frees space on a full disk, by merging old change files into a new base backup |
 //! | `idle_progress` | the files `.progress` and `.idle` |
 //! | `backup_id` | detects encrypted files that belong to a different backup |
 
 mod backup_id;
-mod commits;
 mod contents;
 mod data_files;
 mod destination;
@@ -109,11 +108,12 @@ mod listing;
 mod merge;
 mod merge_plan;
 mod naming;
-mod rebase;
 mod renewal;
 mod replay;
+mod restore;
 mod retention;
 mod retention_record;
+mod sequence;
 mod set;
 mod timeline;
 mod verify;
@@ -121,7 +121,7 @@ mod verify;
 pub use contents::{
     BackupContents, BackupGap, ChangeFileRange, IdleProgress, Point, RestorableRange, RestoreTarget, Untimed,
 };
-pub use data_files::ChangeFileWriter;
+pub use data_files::{ChangeFileWriter, ChangeHeader};
 pub use destination::WriteOptions;
 pub use digest::{DatabasePage, DigestChange, PAGE_SIZE, RunningDigest};
 pub use errors::{EmptyLocation, Unreadable, is_full_disk};
@@ -130,7 +130,10 @@ pub use large_turn::{LARGE_SIZE, LARGE_TURN};
 pub use merge::{MergeMemory, MergeOutcome, MergePass};
 pub use merge_plan::MergeTimes;
 pub use renewal::RenewalTimes;
-pub use replay::{RestoredState, StoredState};
+pub use replay::{CommitReader, StoredState};
+pub use restore::RestoredState;
+pub use retention::run_period_ms;
 pub use retention_record::{Retention, RetentionOrigin, RetentionRecord, retention_at};
+pub use sequence::{CommitSequence, SequenceReader};
 pub use set::{DatabaseSet, DatabaseSubdirectory, Opener, archives, open_one};
 pub use timeline::DatedIndex;

@@ -56,7 +56,8 @@ const UNBOUND: [&str; 5] = [DATABASE, DATABASES, IDLE, SET_NOTE_FILE, RETENTION]
 /// backup of all databases. There, a name such as `cluster` is the subdirectory of a database, and not a
 /// file.
 pub fn is_secret(name: &str, is_set: bool) -> bool {
-    let has_point = ["copy-", "changes-", "deleted-", "untimed-"].iter().any(|start| name.starts_with(start));
+    let has_point =
+        ["copy-", "changes-", "deleted-", "untimed-", "ran-"].iter().any(|start| name.starts_with(start));
     UNBOUND.contains(&name) || !is_set && (has_point || [CREATED, CLOSED, DIVERGED, CLUSTER].contains(&name))
 }
 

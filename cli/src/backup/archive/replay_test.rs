@@ -1,15 +1,16 @@
 use std::fs;
+use std::io::Write;
 use std::time::UNIX_EPOCH;
 
 use dqlite::{Change, Position};
 
 use super::*;
 use crate::backup::archive::destination::WriteOptions;
-use crate::backup::archive::open_one;
+use crate::backup::archive::{CommitSequence, RestoreTarget, SequenceReader, open_one};
 use crate::error::render;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
-const BEGIN_MS: u64 = 1_800_000_000_000;
+const BEGIN_MS: u64 = 1_700_000_000_000;
 
 fn page(content: u8) -> [u8; PAGE_SIZE] {
     [content; PAGE_SIZE]
@@ -114,12 +115,11 @@ fn every_index_and_time_gives_the_state_of_that_moment() {
     for (index, pages, last) in states {
         let expected = (pages, last);
         assert_eq!(restore(&archive, RestoreTarget::Index(index)).unwrap(), expected, "index {index}");
-        assert_eq!(
-            restore(&archive, RestoreTarget::Time(at_index(index).time_ms + 999)).unwrap(),
-            expected,
-            "time of {index}"
-        );
+        let time_ms = (at_index(index).time_ms + 999).min(at_index(20).time_ms);
+        assert_eq!(restore(&archive, RestoreTarget::Time(time_ms)).unwrap(), expected, "time of {index}");
     }
+    let too_late = restore(&archive, RestoreTarget::Time(at_index(20).time_ms + 1));
+    assert!(render(&too_late.unwrap_err()).contains("the backup ends at"));
     assert_eq!(restore(&archive, RestoreTarget::Time(u64::MAX)).unwrap(), (vec![7], 18));
     assert!(
         render(&restore(&archive, RestoreTarget::Index(21)).unwrap_err()).contains("it ends with index 20")
@@ -220,6 +220,74 @@ fn change_files_may_overlap() {
     assert_eq!((verify(&archive), archive.contents().unwrap().gaps()), (vec![], vec![]));
 }
 
+/// Notes the indexes of the commits that it gets, as an undo would act on them.
+#[derive(Default)]
+struct Recorder(Vec<u64>);
+
+impl CommitReader for Recorder {
+    fn begin_commit(&mut self, head: &ChangeHeader, is_new: bool) -> Result<bool> {
+        self.0.extend(is_new.then_some(head.index));
+        Ok(false)
+    }
+}
+
+impl SequenceReader for Recorder {
+    const IS_IRREVOCABLE: bool = true;
+
+    fn note_damage(&mut self, _: &str, _: Point, _: anyhow::Error) -> Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn every_reader_gets_the_same_commits_whichever_files_are_damaged() {
+    let state = |index: u64| [first_page(1, 2), page(index as u8)];
+    let ranges = [(10, 11), (11, 12), (12, 13), (10, 13)];
+    for damaged in 0..1 << ranges.len() {
+        let directory = tempfile::tempdir().unwrap();
+        let archive = write(directory.path().to_str().unwrap(), "app").unwrap();
+        add_copy(&archive, 10, &state(10));
+        let is_intact = |number: usize| damaged >> number & 1 == 0;
+        for (number, (after, end)) in ranges.into_iter().enumerate() {
+            let changes =
+                Vec::from_iter((after + 1..=end).map(|index| change(index, &[(2, state(index)[1])])));
+            let path = archive.path(&add_change_file(&archive, after, &changes, end, &state(end)).name());
+            if !is_intact(number) {
+                let content = fs::read(&path).unwrap();
+                fs::write(path, &content[..content.len() - 1]).unwrap();
+            }
+        }
+        let count = if is_intact(3) { 3 } else { (0..3).take_while(|number| is_intact(*number)).count() };
+        let expected = Vec::from_iter((11..).take(count));
+        let is_restored = |index: &u64| {
+            let restored = restore(&archive, RestoreTarget::Index(*index));
+            restored.inspect(|found| assert_eq!(found.0, [1, *index as u8])).is_ok()
+        };
+        assert_eq!(Vec::from_iter((11..=13).filter(is_restored)), expected, "{damaged:04b}");
+        let contents = archive.contents().unwrap();
+        let mut sequence = CommitSequence::new(&archive, &contents);
+        let mut recorder = Recorder::default();
+        assert!(sequence.skip_gap(&mut recorder).unwrap());
+        assert!(sequence.advance(RestoreTarget::Index(u64::MAX), &mut recorder).unwrap().is_continue());
+        assert_eq!(recorder.0, expected, "{damaged:04b}");
+        assert_eq!(verify(&archive).len() as u32, u32::count_ones(damaged), "{damaged:04b}");
+    }
+}
+
+#[test]
+fn a_pause_counts_as_at_most_a_quarter_of_the_retention() {
+    let since_day = |days: &[u64], now: u64| {
+        let mut contents = BackupContents::default();
+        contents.runs_ms.extend(days.iter().map(|day| day * DAY_MS));
+        contents.kept_since_ms(8 * DAY_MS, now * DAY_MS) / DAY_MS
+    };
+    let daily = Vec::from_iter(10..=30);
+    assert_eq!([30, 31, 32, 33, 400].map(|now| since_day(&daily, now)), [22, 23, 24, 24, 24]);
+    assert_eq!(since_day(&daily, 20), 12, "later times are from a wrong clock");
+    assert_eq!(since_day(&[7, 14, 21, 28, 35], 35), 12, "four weekly runs");
+    assert_eq!(since_day(&[30], 400), 24);
+}
+
 #[test]
 fn a_change_file_that_a_running_backup_replaces_is_found_under_its_new_name() {
     let (_directory, archive) = example();
@@ -270,14 +338,14 @@ fn a_new_place_may_have_what_file_systems_and_failed_starts_leave() {
 #[test]
 fn only_what_no_kept_state_needs_is_removed() {
     let (_directory, archive) = example();
-    assert_eq!(archive.prune(at_index(9).time_ms).unwrap(), 0, "there is no older copy");
+    assert_eq!(archive.prune_checked(at_index(9).time_ms).unwrap(), 0, "there is no older copy");
     assert_eq!(
-        archive.prune(at_index(15).time_ms).unwrap(),
+        archive.prune_checked(at_index(15).time_ms).unwrap(),
         0,
         "the changes after the first copy are needed"
     );
     assert_eq!(
-        archive.prune(at_index(16).time_ms + DAY_MS).unwrap(),
+        archive.prune_checked(at_index(16).time_ms + DAY_MS).unwrap(),
         1,
         "the change file has a change after the base backup"
     );

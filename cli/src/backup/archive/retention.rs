@@ -12,33 +12,83 @@
 //! The backup process prunes when it starts, and whenever a base backup is due or needed. Pruning never
 //! removes a state within the retention period, nor the last base backup of a database that still exists.
 //!
+//! After a jump of all clocks by a year, every state would look expired, and nothing tells such a jump from a
+//! year in which the backup was stopped. So a state ages only while the backup is running: a pause between
+//! two times in the backup counts as at most a quarter of the retention. With a retention of 8 days, the run
+//! after the jump removes the oldest 2 days, and keeps 6. An unchanged or deleted database gets no new files
+//! that would show the passing of time, so [`Archive::record_run`] adds files named `ran-TIME`.
+//!
 //! An old base backup may have become corrupt on disk, and pruning must not remove the last intact one. There
 //! are two cases:
 //!
 //! * A new base backup has just been stored, and its checksums have been verified. An intact base backup is
-//!   then certain to remain, so [`Archive::prune`] needs no further check.
+//!   then certain to remain, so [`Archive::prune_after`] needs no further check.
 //! * At any other time, [`Archive::prune_checked`] first verifies the oldest base backup that would remain.
 //!   If that file is corrupt, the base backup before it is kept too, and is verified in the same way.
 
 use anyhow::Result;
 
-use super::contents::{BackupContents, Point};
+use super::contents::{BackupContents, Point, run_name};
 use super::errors::Unreadable;
 use super::files::Archive;
 use super::replay::Replay;
 
-impl Archive {
-    /// Removes the files that are not needed to restore the states since `since_ms`, and returns their
-    /// number. Call this only right after a base backup was stored and read back. That base backup remains
-    /// usable even if the older ones are corrupt.
-    pub fn prune(&self, since_ms: u64) -> Result<usize> {
-        let contents = self.contents()?;
-        let Some(oldest) = contents.oldest_needed(since_ms) else { return Ok(0) };
-        self.remove_all(&contents.outdated(oldest, since_ms))
+/// A pause of this many milliseconds counts in full, however short the retention is.
+const PAUSE_COUNTED_MIN_MS: u64 = 60_000;
+
+/// Returns the longest pause of a backup that counts in full towards the retention period `keep_ms`.
+fn counted_pause_ms(keep_ms: u64) -> u64 {
+    (keep_ms / 4).max(PAUSE_COUNTED_MIN_MS)
+}
+
+/// Returns the interval at which [`Archive::record_run`] should be called, in milliseconds.
+pub fn run_period_ms(keep_ms: u64) -> u64 {
+    counted_pause_ms(keep_ms) / 2
+}
+
+impl BackupContents {
+    /// Returns the times of the files that stay until they expire, unlike an empty change file.
+    fn lasting_times_ms(&self) -> impl Iterator<Item = u64> {
+        let points = self.base_backups.iter().chain(&self.deletions);
+        points.map(|point| point.time_ms).chain(self.runs_ms.iter().copied())
     }
 
-    /// Works like [`Archive::prune`], but is safe at any time. First reads the oldest base backup that would
-    /// remain. If that file is corrupt, keeps the base backup before it, which is checked in the same way.
+    /// Returns the time at which a retention period of `keep_ms` starts at `now_ms`, if long pauses of the
+    /// backup count as the module header says.
+    pub fn kept_since_ms(&self, keep_ms: u64, now_ms: u64) -> u64 {
+        let change_times = self.change_files.iter().map(|change_file| change_file.end.time_ms);
+        let mut times_ms = Vec::from_iter(self.lasting_times_ms().chain(change_times));
+        times_ms.retain(|time_ms| *time_ms <= now_ms);
+        times_ms.sort_unstable();
+        let mut remaining_ms = keep_ms;
+        let mut later_ms = now_ms;
+        for time_ms in times_ms.into_iter().rev() {
+            let counted_ms = (later_ms - time_ms).min(counted_pause_ms(keep_ms));
+            if counted_ms >= remaining_ms {
+                break;
+            }
+            remaining_ms -= counted_ms;
+            later_ms = time_ms;
+        }
+        later_ms.saturating_sub(remaining_ms)
+    }
+}
+
+impl Archive {
+    /// Records that the backup is running at `now_ms`, if states are waiting to expire and no recent file
+    /// shows that. `contents` are the backup's files.
+    pub fn record_run(&self, contents: &BackupContents, keep_ms: u64, now_ms: u64) -> Result<()> {
+        let can_expire = contents.base_backups.len() > usize::from(contents.deletion().is_none());
+        let recent = now_ms.saturating_sub(run_period_ms(keep_ms))..=now_ms;
+        if !can_expire || contents.lasting_times_ms().any(|time_ms| recent.contains(&time_ms)) {
+            return Ok(());
+        }
+        self.destination.add_text(&run_name(now_ms), "The backup was running\n")
+    }
+
+    /// Removes the files that are not needed to restore the states since `since_ms`, and returns their
+    /// number. First reads the oldest base backup that would remain. If that file is corrupt, keeps the base
+    /// backup before it, which is checked in the same way.
     pub fn prune_checked(&self, since_ms: u64) -> Result<usize> {
         let contents = self.contents()?;
         let Some(needed) = contents.oldest_needed(since_ms) else { return Ok(0) };
@@ -50,9 +100,9 @@ impl Archive {
         Ok(0)
     }
 
-    /// Works like [`Archive::prune`] after the base backup `copy` has been stored. If there are base backups
-    /// of the same state with a later time, removes those instead. That time comes from a wrong clock, and
-    /// would make readers prefer those files to `copy`.
+    /// Works like [`Archive::prune_checked`] without the check, right after the base backup `copy` has been
+    /// stored and read back. If there are base backups of the same state with a later time, removes those
+    /// instead. That time comes from a wrong clock, and would make readers prefer those files to `copy`.
     pub fn prune_after(&self, copy: Point, since_ms: u64) -> Result<usize> {
         let contents = self.contents()?;
         let mut twins = contents.base_backups.clone();
@@ -72,7 +122,7 @@ impl Archive {
 
     fn is_sound(&self, contents: &BackupContents, copy: Point) -> Result<bool> {
         let _turn = self.await_large_turn(contents.file_size(&copy.base_backup_name()));
-        match Replay::begin(self, copy, None) {
+        match Replay::begin(self, copy) {
             Ok(_) => Ok(true),
             Err(Unreadable::Damaged(_)) => Ok(false),
             Err(Unreadable::Failed(problem)) => Err(problem),

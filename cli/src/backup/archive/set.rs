@@ -29,7 +29,6 @@ use super::errors::at;
 use super::files::Archive;
 use super::idle_progress::SetProgress;
 use super::naming::{AGE, DATABASE, DATABASES, DIVERGED, FORMAT, OWN_FILES, RETENTION};
-use super::rebase::has_stash;
 use crate::backup::encryption::{BackupId, EncryptionKey};
 use crate::backup::storage::PART_SIZE;
 use crate::backup::time::milliseconds;
@@ -238,9 +237,8 @@ impl DatabaseSubdirectory {
     /// rewrite the file [`FORMAT`].
     ///
     /// Returns `None` if the backup must be opened: if its files do not lead up to `progress`, if a metadata
-    /// file is missing, if the backup has diverged from the cluster, if the database was deleted, if an
-    /// [`Archive::rebase`] was interrupted, if the newest state has a time in the future, or if the
-    /// subdirectory has a retention period of its own.
+    /// file is missing, if the backup has diverged from the cluster, if the database was deleted, if the
+    /// newest state has a time in the future, or if the subdirectory has a retention period of its own.
     pub fn check_listing(&self, progress: IdleProgress) -> Option<(BackupContents, u64)> {
         let entries = self.place.list().ok()?;
         let has = |name| entries.iter().any(|entry| entry.name == name);
@@ -257,8 +255,8 @@ impl DatabaseSubdirectory {
         if contents.points().any(is_postdated) {
             return None;
         }
-        let is_busy = contents.deletion().is_some() || has_stash(self.location(), &contents);
-        (is_in_order && is_reached && !is_busy).then_some((contents, copy.time_ms.max(checked_ms)))
+        (is_in_order && is_reached && contents.deletion().is_none())
+            .then_some((contents, copy.time_ms.max(checked_ms)))
     }
 }
 
@@ -296,6 +294,11 @@ impl DatabaseSet {
             self.place.upgrade()?;
         }
         if is_recognised { self.place.renew(is_due) } else { self.place.renew_texts(is_due) }
+    }
+
+    /// Returns the name under which the cluster remembers this backup.
+    pub fn global_name(&self) -> String {
+        self.place.storage.global_name()
     }
 
     /// Returns whether `database` is in the list of databases.

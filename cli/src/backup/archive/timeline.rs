@@ -13,10 +13,10 @@
 //! * A point is no older than the points before it. So a base backup that was dated a year back does not make
 //!   the states before it look expired.
 //! * A restore by time ends between two transactions. If other times contradict the time of either
-//!   transaction, the restore warns.
+//!   transaction, the restore fails.
 //!
 //! For example, transaction 20 is committed at 10:00 while the leader's clock shows 18:00, and a later file
-//! ends at index 30 and 10:05. A restore of 10:03 stops before transaction 20. It warns, because index 20
+//! ends at index 30 and 10:05. A restore of 10:03 stops before transaction 20. It fails, because index 20
 //! cannot have been committed after index 30.
 
 use super::contents::{BackupContents, Point, RestoreTarget};
@@ -64,9 +64,21 @@ impl BackupContents {
         point.time_ms <= since_ms && self.age_origin_ms(point) <= since_ms
     }
 
+    /// Returns the first point from `start` on whose time is in the future, or is clearly before that of an
+    /// earlier point.
+    pub fn contradiction_from(&self, start: u64) -> Option<Point> {
+        let mut points = Vec::from_iter(self.points().filter(|point| point.index() >= start));
+        points.sort_by_key(Point::order);
+        let mut latest_ms = self.latest_ms(|earlier| earlier.index() < start);
+        points.into_iter().find(|point| {
+            latest_ms = latest_ms.max(point.time_ms);
+            self.is_future(point.time_ms) || is_clearly_after(latest_ms, point.time_ms)
+        })
+    }
+
     /// Returns the newest base backup at or before `target`. Passes over a base backup that claims to be that
     /// old although an earlier base backup is not.
-    pub(super) fn base_backup_for(&self, target: RestoreTarget) -> Option<Point> {
+    pub fn base_backup_for(&self, target: RestoreTarget) -> Option<Point> {
         let is_early = |copy: &Point| target.includes(copy.index(), copy.time_ms);
         let is_backdated = |copy: &Point| {
             let mut earlier = self.base_backups.iter().filter(|earlier| earlier.index() < copy.index());

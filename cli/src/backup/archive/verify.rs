@@ -5,30 +5,30 @@
 //! files* (the pages that later transactions wrote), and verifies their checksums.
 //!
 //! Intact files could still fail to fit together, for example if one of them was copied from the backup of
-//! another cluster. So this module also replays the history. Starting from the oldest base backup, it goes
-//! through the change files in order, and computes the *[digest]* of each resulting state, a checksum of the
-//! whole database. Each change file ends with the digest that the database had when the file was written, and
-//! the computed digest must equal that value. When the replay reaches the log index of a later base backup,
-//! the computed digest must also equal the digest of that base backup.
+//! another cluster. So this module also replays the history, as a restore would. Starting from the oldest
+//! base backup, it computes the *[digest]* of each state, a checksum of the whole database. Each change file
+//! ends with the digest that the database had when the file was written, and the computed digest must equal
+//! that value. When the replay reaches the log index of a later base backup, the computed digest must also
+//! equal the digest of that base backup.
 //!
-//! A missing or corrupt file interrupts the replay, because the states after that file cannot be computed.
-//! The replay resumes at the next intact base backup. For the change files in between, only the checksums of
-//! each file are verified.
+//! For the change files that the replay does not use, only the checksums are verified. These are the files in
+//! a gap, and the sources of an intact merged file.
 //!
 //! The backup may be running, and prune its oldest files after they have been listed. So a file that cannot
 //! be read is a problem only if a new listing still needs it.
 //!
 //! [digest]: ../../../../docs/internals/glossary.md#digest
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 
-use super::contents::{BackupContents, Point};
+use super::contents::{BackupContents, Point, RestoreTarget};
 use super::errors::Unreadable;
-use super::fetch::{ChangeFileFetcher, FetchedChangeFile};
+use super::fetch::ChangeFileFetcher;
 use super::files::Archive;
-use super::replay::Replay;
+use super::replay::{CommitReader, Replay};
+use super::sequence::{CommitSequence, SequenceReader};
 use crate::error::render;
 
 /// Finds out whether a running backup has pruned a listed file.
@@ -62,74 +62,85 @@ impl PruningWatch<'_> {
     }
 }
 
-impl Archive {
-    /// Reads every file, and returns a message for each problem found. Calls `read` with the name of each
-    /// base backup and change file after reading it. Returns an error only if the check itself could not be
-    /// completed.
-    pub fn verify(&self, contents: &BackupContents, mut read: impl FnMut(&str)) -> Result<Vec<String>> {
-        let mut problems = Vec::from_iter(self.destination.check_texts().err().as_ref().map(render));
-        let mut pruned = PruningWatch { archive: self, listed: contents, current: None };
-        let mut note = |unreadable, name: &str, end: Point| match unreadable {
-            Unreadable::Damaged(problem) => {
-                if !pruned.has_removed(name, end)? {
-                    problems.push(render(&problem));
-                }
-                Ok(())
-            }
-            Unreadable::Failed(problem) => Err(problem),
-        };
-        let mut sound = Vec::new();
-        let mut digests = BTreeMap::new();
-        // The replay usually starts at the oldest base backup, which is kept so that it is read only once.
-        let mut oldest = None;
-        for copy in &contents.base_backups {
-            match Replay::begin(self, *copy, None) {
-                Ok(replay) => {
-                    sound.push(*copy);
-                    digests.insert(copy.order(), (replay.digest.sum(), copy.base_backup_name()));
-                    oldest.get_or_insert(replay);
-                }
-                Err(unreadable) => note(unreadable, &copy.base_backup_name(), *copy)?,
-            }
-            read(&copy.base_backup_name());
+/// Collects the results of a verification.
+struct Verification<'a, F> {
+    pruned: PruningWatch<'a>,
+    problems: Vec<String>,
+    /// The names of the files that have been read, each of which is also passed to `on_read`.
+    read: BTreeSet<String>,
+    on_read: F,
+}
+
+impl<F> CommitReader for Verification<'_, F> {}
+
+impl<F: FnMut(&str)> SequenceReader for Verification<'_, F> {
+    fn end_file(&mut self, name: &str) {
+        if self.read.insert(name.into()) {
+            (self.on_read)(name);
         }
-        let mut replay: Option<Replay> = None;
-        for fetched in ChangeFileFetcher::new(self, contents, &contents.change_files) {
-            let change_file = fetched.change_file;
-            if replay.as_ref().is_none_or(|replay| replay.reached < change_file.after) {
-                // At the start, and after a gap or a corrupt file, the replay needs an intact base backup
-                // within the range of this change file.
-                let copy = sound
-                    .iter()
-                    .find(|copy| (change_file.after..=change_file.end.index()).contains(&copy.index()));
-                replay = oldest.take_if(|_| copy == sound.first());
-                if let Some(copy) = copy.filter(|_| replay.is_none()) {
-                    match Replay::begin(self, *copy, None) {
-                        Ok(begun) => replay = Some(begun),
-                        Err(unreadable) => note(unreadable, &copy.base_backup_name(), *copy)?,
-                    }
-                }
-                if let Some(replay) = &mut replay {
-                    replay.copies = digests.clone().split_off(&(replay.reached, 0));
-                }
-            }
-            let checked = match &mut replay {
-                Some(replay) => replay.apply(fetched, None),
-                None => self.check_change_file(fetched),
-            };
-            if let Err(unreadable) = checked {
-                replay = None;
-                note(unreadable, &change_file.name(), change_file.end)?;
-            }
-            read(&change_file.name());
-        }
-        Ok(problems)
     }
 
-    fn check_change_file(
-        &self,
-        FetchedChangeFile { change_file, reader }: FetchedChangeFile,
-    ) -> Result<(), Unreadable> {
-        reader?.check().map(drop).map_err(self.damaged(&change_file.name()))
+    fn note_damage(&mut self, name: &str, end: Point, problem: anyhow::Error) -> Result<()> {
+        let problem = render(&problem);
+        if !self.problems.contains(&problem) && !self.pruned.has_removed(name, end)? {
+            self.problems.push(problem);
+        }
+        self.end_file(name);
+        Ok(())
+    }
+}
+
+impl<F: FnMut(&str)> Verification<'_, F> {
+    /// Records the `result` of reading the file `name`, which ends at `end`.
+    fn note<T>(&mut self, name: &str, end: Point, result: Result<T, Unreadable>) -> Result<Option<T>> {
+        self.end_file(name);
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(Unreadable::Damaged(problem)) => self.note_damage(name, end, problem).map(|()| None),
+            Err(Unreadable::Failed(problem)) => Err(problem),
+        }
+    }
+}
+
+impl Archive {
+    /// Reads every file, and returns a message for each problem found. Calls `on_read` with the name of each
+    /// base backup and change file after reading it. Returns an error only if the check itself could not be
+    /// completed.
+    pub fn verify(&self, contents: &BackupContents, on_read: impl FnMut(&str)) -> Result<Vec<String>> {
+        let mut verification = Verification {
+            pruned: PruningWatch { archive: self, listed: contents, current: None },
+            problems: Vec::from_iter(self.destination.check_texts().err().as_ref().map(render)),
+            read: BTreeSet::new(),
+            on_read,
+        };
+        let mut sequence = CommitSequence::new(self, contents);
+        let mut digests = BTreeMap::new();
+        for copy in &contents.base_backups {
+            let name = copy.base_backup_name();
+            if let Some(replay) = verification.note(&name, *copy, Replay::begin(self, *copy))? {
+                digests.insert(copy.order(), (replay.digest.sum(), name));
+                if sequence.is_broken {
+                    sequence.continue_at(*copy, replay);
+                }
+            }
+        }
+        while !sequence.is_broken {
+            sequence.replay.copies = digests.clone().split_off(&(sequence.end.index(), 0));
+            let _ = sequence.advance(RestoreTarget::Index(u64::MAX), &mut verification)?;
+            // A base backup without later change files need not be read again.
+            let is_over = contents.change_files.iter().all(|file| file.end.index() <= sequence.end.index());
+            if is_over || !sequence.skip_gap(&mut verification)? {
+                break;
+            }
+        }
+        let mut unused = contents.change_files.clone();
+        unused.retain(|change_file| !verification.read.contains(&change_file.name()));
+        for fetched in ChangeFileFetcher::new(self, contents, &unused) {
+            let name = fetched.change_file.name();
+            let reader = fetched.file.and_then(|file| self.read_change_file(fetched.change_file, &file));
+            let checked = reader.and_then(|reader| reader.check().map_err(self.damaged(&name)));
+            verification.note(&name, fetched.change_file.end, checked)?;
+        }
+        Ok(verification.problems)
     }
 }

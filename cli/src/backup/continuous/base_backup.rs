@@ -21,8 +21,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use anyhow::{Context as _, Result, anyhow};
 use dqlite::Dump;
 
-use super::clock;
 use super::context::Context;
+use super::{clock, pruning};
 use crate::backup::archive::{
     Archive, BaseBackupSource, LARGE_SIZE, LARGE_TURN, Point, PreparedBaseBackup, RunningDigest,
 };
@@ -178,6 +178,7 @@ fn store(context: &Context, received: ReceivedBaseBackup) -> Result<StoredBaseBa
     let archive = &context.archive;
     let ReceivedBaseBackup { prepared, point, unchecked } = received;
     let digest = archive.add_base_backup(prepared?)?;
-    let removed = archive.prune_after(point, clock::kept_since_ms(context, point.index()));
+    let removed = pruning::kept_since_ms(context, point.index())
+        .and_then(|since_ms| archive.prune_after(point, since_ms));
     Ok(StoredBaseBackup { point, digest, unchecked, removed })
 }

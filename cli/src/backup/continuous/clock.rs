@@ -9,7 +9,7 @@
 //! |---|---|---|
 //! | which states have expired | the earlier one | files stay longer |
 //! | the time of a base backup or a deletion | the later one | files stay longer |
-//! | the time of a transaction | the leader's | a restore by time warns (see `archive::timeline`) |
+//! | the time of a transaction | the leader's | a restore by time fails (see `archive::timeline`) |
 //! | how far the backup is complete | this machine's | the same |
 //!
 //! No request returns the leader's time. But the leader reports the time of each transaction by its own
@@ -169,17 +169,15 @@ pub fn note_commit(time_ms: u64) {
     *RECEIVED.lock() = Some(ClockReading::new(time_ms));
 }
 
-/// Returns the time at which the retention period starts by both clocks, in milliseconds since 1970. Returns
-/// 0 if nothing is known about the leader's clock.
-pub fn kept_since_ms(context: &Context, stored_index: u64) -> u64 {
-    let leader_ms = ClockInquiry::current(context).readings().map(ClockReading::current_ms).max();
-    let Some(leader_ms) = leader_ms else { return 0 };
+/// Returns the time that both clocks have reached, in milliseconds since 1970. Returns `None` if nothing is
+/// known about the leader's clock.
+pub fn earlier_clock_ms(context: &Context, stored_index: u64) -> Option<u64> {
+    let leader_ms = ClockInquiry::current(context).readings().map(ClockReading::current_ms).max()?;
     let own_ms = now_ms();
     if own_ms.saturating_sub(leader_ms) > DAY_MS {
         warn(context, stored_index, leader_ms, "Old files are pruned only as the earlier time allows");
     }
-    let trusted_ms = if own_ms.saturating_sub(leader_ms) <= CONFIRMING_MS { own_ms } else { leader_ms };
-    trusted_ms.saturating_sub(context.settings.keep_ms())
+    Some(if own_ms.saturating_sub(leader_ms) <= CONFIRMING_MS { own_ms } else { leader_ms })
 }
 
 /// Returns the leader's time if it is later than that of this machine, and otherwise 0. A base backup or a

@@ -57,6 +57,8 @@ pub struct BackupSettings {
     pub json: bool,
     /// Whether all databases are backed up. The text of each event then starts with the name of its database.
     pub is_all: bool,
+    /// The name under which the cluster remembers the backup. It is set once the backup is open.
+    pub global_name: &'static str,
 }
 
 impl BackupSettings {
@@ -77,7 +79,7 @@ impl BackupSettings {
     }
 
     /// Returns the time at which the retention period currently starts, in milliseconds since 1970. This
-    /// trusts the clock of this machine, so pruning must use `clock::kept_since_ms` instead.
+    /// trusts the clock of this machine, so pruning must use `pruning::kept_since_ms` instead.
     pub fn kept_since_ms(&self) -> u64 {
         milliseconds(SystemTime::now()).saturating_sub(self.keep_ms())
     }

@@ -162,7 +162,6 @@ impl DatabaseFollower {
     /// is not postponed.
     pub fn open(context: Context, is_short_of_space: bool) -> Result<DatabaseFollower, BackupFault> {
         context.archive.upgrade()?;
-        pruning::print_result(&context, 0, context.archive.finish_rebase().map(Option::unwrap_or_default));
         let mut follower = DatabaseFollower::new(context)?;
         if is_short_of_space && follower.stream.is_some() {
             follower.next_copy_at = follower.next_copy_at.max(SystemTime::now() + COPY_RETRY);
@@ -307,8 +306,8 @@ impl DatabaseFollower {
         if !self.is_damaged
             && let Some(time_ms) = self.stream.as_ref().and_then(ChangeStream::complete_until_ms)
         {
-            let Context { client, runtime, db, .. } = &self.context;
-            notices.send_if_due(client, runtime, [(db.name(), time_ms)]);
+            let Context { client, runtime, db, settings, .. } = &self.context;
+            notices.send_if_due(client, runtime, settings.global_name, [(db.name(), time_ms)]);
         }
     }
 
@@ -669,13 +668,7 @@ impl DatabaseFollower {
     /// report of a running base backup. If there is no stream, waits up to [`PAUSE`], because the caller has
     /// nothing else to do.
     fn attend_copy(&mut self) -> Result<(), BackupFault> {
-        if self.pruner.collect() && self.stream.is_some() && !self.lacks_beginning() {
-            let contents = self.context.archive.contents()?;
-            if contents.newest().is_some_and(|end| contents.plan(RestoreTarget::Index(end.index())).is_err())
-            {
-                self.begin_again("damaged", FILE_IS_MISSING)?;
-            }
-        }
+        self.pruner.collect();
         let max_wait = if self.stream.is_none() { PAUSE } else { Duration::ZERO };
         if self.attend_maintenance()? {
             std::thread::sleep(max_wait);

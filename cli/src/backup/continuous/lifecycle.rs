@@ -27,7 +27,7 @@ use super::follower::{COPY_RETRY, DatabaseFollower, FollowerExit, TurnInstructio
 use super::mailboxes::VerifiedIdle;
 use super::stream::{BackupFault, classify_error, exists};
 use super::{base_backup, clock, maintenance, pruning};
-use crate::backup::archive::{BackupContents, Point};
+use crate::backup::archive::{BackupContents, Point, run_period_ms};
 use crate::backup::signals;
 use crate::backup::time::{DAY_MS, milliseconds, now_ms, utc};
 use crate::error::{render, reworded};
@@ -224,7 +224,7 @@ fn make_room(context: &Context, problem: anyhow::Error, is_repeated: bool) -> Re
     let index = context.archive.contents()?.newest().map_or(0, Point::index);
     if pruning::prune(context, index, true) == 0 && is_repeated {
         let advice = "Nothing can be pruned, because the retention requires all files of the backup. Free \
-            some disk space, or restart the backup with a shorter --keep";
+            some disk space. A shorter --keep helps only if the backup has more than one base backup";
         return Err(reworded(problem, |problem| format!("{problem}. {advice}")));
     }
     let problem = render(&problem);
@@ -314,7 +314,7 @@ fn describe(context: &Context, contents: &BackupContents) -> String {
 fn prune_deleted(context: &Context, stored_index: u64) -> Result<Option<u64>> {
     let archive = &context.archive;
     let own_since_ms = context.settings.kept_since_ms();
-    let since_ms = clock::kept_since_ms(context, stored_index);
+    let since_ms = pruning::kept_since_ms(context, stored_index)?;
     let contents = archive.contents()?;
     let removed = match contents.deletion() {
         Some(deletion) if contents.has_expired(deletion, since_ms) => archive.remove_states(&contents),
@@ -326,12 +326,13 @@ fn prune_deleted(context: &Context, stored_index: u64) -> Result<Option<u64>> {
     let retry_ms = milliseconds(SystemTime::now()) + PRUNE_RETRY_MS;
     let next_ms = match removed {
         Ok(_) => contents.next_outdating_ms(since_ms).map(|time_ms| match time_ms <= own_since_ms {
-            // Only the leader's clock has kept these files.
+            // Only the leader's clock, or a pause of the backup, has kept these files.
             true => retry_ms,
             false => time_ms.saturating_add(context.settings.keep_ms()),
         }),
         Err(_) => Some(retry_ms),
     };
     pruning::print_result(context, stored_index, removed);
-    Ok(next_ms.map(|time_ms| time_ms.min(now_ms() + PRUNE_WAIT_MAX_MS)))
+    let wait_max_ms = PRUNE_WAIT_MAX_MS.min(run_period_ms(context.settings.keep_ms()));
+    Ok(next_ms.map(|time_ms| time_ms.min(now_ms() + wait_max_ms)))
 }

@@ -75,17 +75,16 @@ pub fn run(
 ) -> Result<()> {
     signals::install_graceful_stop()?;
     let runtime = crate::cluster::arguments::runtime()?.handle();
-    let ended = match database {
+    match database {
         Some(database) => {
             let waiting = |text: &str| settings.print_event(Some(database), 0, "waiting", text);
             let archive = Archive::write(location, database, settings.access(&waiting))?;
+            let settings = BackupSettings { global_name: archive.global_name().leak(), ..settings };
             let settings = retention_choice::start(settings, &archive.retention(), Some(database), location)
                 .inspect_err(|_| archive.release())?;
-            Backup::new(Context::new(client, runtime, settings, archive)).run(None).map(drop)
+            Backup::new(Context::new(client, runtime, settings, archive)).run(None)?;
         }
-        None => scheduler::run(client, runtime, location, settings, once),
-    };
-    let _pruning = pruning::hold();
-    ended?;
+        None => scheduler::run(client, runtime, location, settings, once)?,
+    }
     if signals::is_stopping() { signals::end() } else { Ok(()) }
 }

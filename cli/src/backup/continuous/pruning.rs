@@ -20,7 +20,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use parking_lot::{Mutex, MutexGuard};
 
 use super::clock;
 use super::context::Context;
@@ -34,15 +33,6 @@ const ROOM_PERIOD: Duration = Duration::from_secs(60);
 
 /// Number of "disk full" errors in this process so far. The backups of all databases share one disk.
 static FULL_DISKS: AtomicU64 = AtomicU64::new(0);
-
-/// Held during an `Archive::rebase`, so that only one rebase at a time needs space in `TMPDIR`.
-static REBASING: Mutex<()> = Mutex::new(());
-
-/// Waits until no rebase is running, and prevents a new rebase while the guard lives. The process takes this
-/// guard before it exits, because an interrupted rebase can leave a gap in the backup until the next start.
-pub fn hold() -> MutexGuard<'static, ()> {
-    REBASING.lock()
-}
 
 /// Returns whether `problem` reports a full disk. If so, also makes the backups of all databases prune their
 /// files.
@@ -75,18 +65,26 @@ pub fn print_result(context: &Context, stored_index: u64, removed: Result<usize>
 
 /// Removes the files that no state within the retention period needs. Returns the number of removed files.
 ///
-/// If `is_disk_full` is set, also tries a *rebase* (`Archive::rebase`), which replaces the oldest base backup
-/// and the expired transactions after it with one later base backup. The rebase builds that base backup in
-/// `TMPDIR`, and then removes old files to make room for it. Change files that have been merged go first.
+/// If `is_disk_full` is set, also removes the change files that have been merged.
 pub fn prune(context: &Context, stored_index: u64, is_disk_full: bool) -> usize {
-    let since_ms = clock::kept_since_ms(context, stored_index);
-    let count = print_result(context, stored_index, context.archive.prune_checked(since_ms));
+    let removed =
+        kept_since_ms(context, stored_index).and_then(|since_ms| context.archive.prune_checked(since_ms));
+    let count = print_result(context, stored_index, removed);
     if !is_disk_full {
         return count;
     }
-    let count = count + print_result(context, stored_index, context.archive.remove_merged_sources());
-    let _turn = hold();
-    count + print_result(context, stored_index, context.archive.rebase(since_ms))
+    count + print_result(context, stored_index, context.archive.remove_merged_sources())
+}
+
+/// Returns the time before which states may be pruned, in milliseconds since 1970. One wrong clock does not
+/// move that time (see [`clock`]), and a jump of both moves it only a little (see `archive::retention`).
+pub fn kept_since_ms(context: &Context, stored_index: u64) -> Result<u64> {
+    let Some(now_ms) = clock::earlier_clock_ms(context, stored_index) else { return Ok(0) };
+    let contents = context.archive.contents()?;
+    let keep_ms = context.settings.keep_ms();
+    // Pruning must work on a full disk. Without the record, states merely stay longer.
+    let _ = context.archive.record_run(&contents, keep_ms, now_ms);
+    Ok(contents.kept_since_ms(keep_ms, now_ms))
 }
 
 /// Starts and tracks the thread that prunes the backup of one database.
@@ -122,15 +120,13 @@ impl Pruner {
         !self.is_wanted && self.thread.is_none()
     }
 
-    /// If the thread has finished, drops its handle, which frees its stack. Returns true if that thread may
-    /// have attempted a rebase. The caller must then check the backup, because a failed rebase can leave a
-    /// gap.
-    pub fn collect(&mut self) -> bool {
-        self.thread.take_if(|thread| thread.is_finished()).is_some() && self.made_room_at.is_some()
+    /// If the thread has finished, drops its handle, which frees its stack.
+    pub fn collect(&mut self) {
+        self.thread.take_if(|thread| thread.is_finished());
     }
 
-    /// Starts the thread if pruning was requested or the disk has been full, unless the previous thread has
-    /// not been collected yet.
+    /// Starts the thread if pruning was requested or the disk has been full, unless the previous thread is
+    /// still running.
     pub fn attend(&mut self, context: &Context, stored_index: u64) -> Result<()> {
         let full_disks = FULL_DISKS.load(Ordering::Relaxed);
         let is_disk_full = full_disks != self.full_disks;

@@ -86,7 +86,7 @@ pub fn start(
         let subject = if settings.given_keep.is_some() { "--keep means" } else { "The retention is" };
         let text = format!(
             "{subject} {keep}, which is less than the {} between two base backups: older states are pruned \
-             for good. Months are written as in 6mo",
+             for good",
             in_words(settings.copy_every)
         );
         warn(&settings, database, "warning", &text);

@@ -132,6 +132,7 @@ pub fn run(
 ) -> Result<()> {
     let waiting = |text: &str| settings.print_event(None, 0, "waiting", text);
     let set = DatabaseSet::write(location, settings.access(&waiting))?;
+    let settings = BackupSettings { global_name: set.global_name().leak(), ..settings };
     let settings =
         retention_choice::start(settings, &set.retention(), None, location).inspect_err(|_| set.release())?;
     let idle = |name| set.progress_of(name).map(|progress| VerifiedIdle { progress, epoch: 0 });
@@ -799,10 +800,15 @@ impl BackupScheduler<'_> {
                 .map(|idle| idle.progress.change_file.end.time_ms)
         };
         let times = self.tasks.iter().filter_map(|(name, task)| Some((name.as_str(), time(task)?)));
+        let location = self.settings.global_name;
         if self.is_ending && self.running.is_empty() && !self.is_waiting {
-            age_report::warn_if_lost(self.runtime.block_on(age_report::report_stored(self.client, times)));
+            age_report::warn_if_lost(self.runtime.block_on(age_report::report_stored(
+                self.client,
+                location,
+                times,
+            )));
         } else {
-            self.notices.send_if_due(self.client, self.runtime, times);
+            self.notices.send_if_due(self.client, self.runtime, location, times);
         }
         Ok(())
     }

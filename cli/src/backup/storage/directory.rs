@@ -84,6 +84,11 @@ impl Storage for DirectoryStorage {
         Ok(entries)
     }
 
+    fn global_name(&self) -> String {
+        let path = fs::canonicalize(&self.0).unwrap_or_else(|_| self.0.clone());
+        format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), path.display())
+    }
+
     fn is_remote(&self) -> bool {
         false
     }

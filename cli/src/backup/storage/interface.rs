@@ -83,6 +83,9 @@ pub trait Storage: Send + Sync {
         Ok(ListedRange { entries: self.list()?, has_more: false })
     }
 
+    /// Returns a name for the storage that means the same on every machine, however the user has spelt it.
+    fn global_name(&self) -> String;
+
     /// Returns whether each operation is a request to a server, as in S3.
     fn is_remote(&self) -> bool;
 

@@ -15,7 +15,7 @@ pub mod temporary;
 
 use std::io;
 
-pub use directory::DirectoryStorage;
+use directory::DirectoryStorage;
 #[cfg(test)]
 pub use interface::ListedRange;
 pub use interface::{ARCHIVED, LOCK, Notes, SET_NOTE, SET_NOTE_FILE, Storage, StorageEntry, WriterLock};

@@ -1,9 +1,8 @@
 //! Creates private working directories for a continuous backup in `TMPDIR`.
 //!
 //! A backup needs local space for temporary files, for example for files that it is about to upload to S3. If
-//! the process is killed, the next run must find those files, in order to remove them or to complete the
-//! interrupted operation. So the name of a working directory is not random, but a hash of the path or URL of
-//! the backup.
+//! the process is killed, the next run must find those files, in order to remove them. So the name of a
+//! working directory is not random, but a hash of the path or URL of the backup.
 //!
 //! Because the name is predictable, another user could create the directory first. So a directory is used
 //! only if it belongs to the current user and is not a symbolic link. New directories get the mode 0700.

@@ -86,6 +86,7 @@ finding_codes! {
     NoHolder = "no_holder", Problem;
     NoStandby = "no_standby", Problem;
     NoRecentBackup = "no_recent_backup", Problem;
+    BackupLate = "backup_late", Problem;
     DatabaseMissing = "database_missing", Problem;
     CheckIncomplete = "check_incomplete", Problem;
 }

@@ -33,6 +33,7 @@ use crate::cluster::survey::NoCluster;
 use crate::error::render;
 use crate::output::{CommandOutcome, failed, print_json, printable};
 use crate::subcommand::{ClusterUse, Properties, Subcommand};
+pub use backups::rough_duration;
 use finding::{Finding, FindingCode, Severity, texts};
 use requirements::{CheckArguments, CheckedValues};
 use snapshot::ClusterSnapshot;

@@ -12,7 +12,7 @@ use crate::output::table::aligned;
 use crate::output::{CommandOutcome, print_json, printable};
 
 /// The status tables, as `--table` names them. Their SQL names have the prefix `dqlite_`.
-pub const TABLES: [&str; 10] = [
+pub const TABLES: [&str; 11] = [
     "status",
     "servers",
     "connections",
@@ -23,6 +23,7 @@ pub const TABLES: [&str; 10] = [
     "events",
     "blockers",
     "totals",
+    "backups",
 ];
 
 /// One status table of one server.

@@ -11,7 +11,7 @@ use dqlite::tooling::page_copy::PAGE_SIZE;
 use dqlite::tooling::units::positive_duration;
 use dqlite::{Client, params};
 
-use super::backups::{BackupOverview, rough_duration};
+use super::backups::{BackupAge, BackupOverview};
 use super::finding::{Finding, FindingCode};
 use super::snapshot::ClusterSnapshot;
 use crate::cluster::arguments::{address, explain_read};
@@ -29,8 +29,9 @@ pub struct CheckArguments {
     /// checked standby is a `dqlite run --lock-for` whose path opens the database
     #[arg(long, value_name = "DATABASE,...", value_delimiter = ',', value_parser = name)]
     require_standby: Vec<String>,
-    /// Make it a problem if a database with tables has no backup that is younger than this, for example 5m.
-    /// Allow a continuous backup at least 2m. A number without a unit means seconds
+    /// Make it a problem if a database with tables has no backup that is younger than this, for example 5m,
+    /// or has any continuous backup that is older. Allow a continuous backup at least 2m. A number without a
+    /// unit means seconds
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     pub max_backup_age: Option<Duration>,
     /// Apply --max-backup-age only to these databases
@@ -83,6 +84,10 @@ impl CheckArguments {
         }
     }
 
+    fn is_late(&self, backup: &BackupAge) -> bool {
+        self.max_backup_age.is_some_and(|max_age| Duration::from_millis(backup.age_ms) > max_age)
+    }
+
     /// Asks the cluster which of the databases that lack a required backup have no tables. A backup of all
     /// databases skips those, so they need none.
     pub async fn fetch_empty_databases(
@@ -93,12 +98,12 @@ impl CheckArguments {
         let mut empty = BTreeSet::new();
         let backups = BackupOverview::of(snapshot);
         let Some(sizes) = &backups.sizes else { return empty };
-        let ages_ms = backups.ages_ms();
+        let by_database = backups.by_database();
+        let is_late = |backup: &&BackupAge| self.is_late(backup);
         let mut with_tables = 0;
         for database in self.backed_up_databases(&backups) {
-            let Some(&size) = sizes.get(database).filter(|_| !ages_ms.contains_key(&**database)) else {
-                continue;
-            };
+            let is_lacking = by_database.get(&**database).is_none_or(|all| all.iter().any(is_late));
+            let Some(&size) = sizes.get(database).filter(|_| is_lacking) else { continue };
             // With thousands of databases and no backup, the result is clear without asking about each.
             let is_asked = with_tables < BACKUP_PROBLEMS_MAX;
             if size <= PAGE_SIZE as u64 || is_asked && has_no_tables(client, database).await {
@@ -117,8 +122,8 @@ impl CheckArguments {
         for database in self.locked_databases() {
             self.check_lock(snapshot, &database, findings, &mut values);
         }
-        if let Some(max_age) = self.max_backup_age {
-            self.check_backups(snapshot, max_age, findings, &mut values);
+        if self.max_backup_age.is_some() {
+            self.check_backups(snapshot, findings, &mut values);
         }
         findings.retain(|finding| {
             let is_leaving = finding.server.as_ref().is_some_and(|address| self.leaving.contains(address));
@@ -185,7 +190,6 @@ impl CheckArguments {
     fn check_backups(
         &self,
         snapshot: &ClusterSnapshot,
-        max_age: Duration,
         findings: &mut Vec<Finding>,
         values: &mut CheckedValues,
     ) {
@@ -194,39 +198,43 @@ impl CheckArguments {
             let text = "The backups cannot be checked: no node has listed its databases.";
             return findings.push(Finding::new(FindingCode::CheckIncomplete, text));
         };
-        let ages_ms = backups.ages_ms();
+        let by_database = backups.by_database();
         let mut problems = Vec::new();
         for database in self.backed_up_databases(&backups) {
             if snapshot.empty_databases.contains(database) {
                 continue;
             }
-            let age_ms = ages_ms.get(&**database).copied();
-            let is_recent = age_ms.is_some_and(|age_ms| Duration::from_millis(age_ms) <= max_age);
-            values.backup_recent.insert(database.clone(), is_recent.into());
-            values.backup_age_seconds.extend(age_ms.map(|age_ms| (database.clone(), age_ms / 1000)));
+            let mut report = |code, text| problems.push(Finding::new(code, text).in_database(database));
+            let all = by_database.get(&**database).map_or(&[][..], Vec::as_slice);
+            let late = Vec::from_iter(all.iter().filter(|backup| self.is_late(backup)));
+            values.backup_recent.insert(database.clone(), (!all.is_empty() && late.is_empty()).into());
+            values
+                .backup_age_seconds
+                .extend(all.first().map(|oldest| (database.clone(), oldest.age_ms / 1000)));
             let advice = "Check that `dqlite backup` runs, and read its output.";
-            let (code, text) = match age_ms.map(rough_duration) {
-                _ if is_recent => continue,
-                Some(age) => (
-                    FindingCode::NoRecentBackup,
-                    format!("The backup of {database:?} is {age} old. {advice}"),
-                ),
-                None if sizes.contains_key(database) => (
+            if !sizes.contains_key(database) {
+                let text = format!("There is no database {database:?}, whose backup should be checked.");
+                report(FindingCode::DatabaseMissing, text);
+            } else if all.is_empty() {
+                report(
                     FindingCode::NoRecentBackup,
                     format!("The nodes know of no backup of {database:?}. {advice}"),
-                ),
-                None => (
-                    FindingCode::DatabaseMissing,
-                    format!("There is no database {database:?}, whose backup should be checked."),
-                ),
-            };
-            problems.push(Finding::new(code, text).in_database(database));
+                );
+            }
+            let code =
+                if late.len() < all.len() { FindingCode::BackupLate } else { FindingCode::NoRecentBackup };
+            for backup in late {
+                let retirement =
+                    backup.location.as_ref().map(|location| format!(" {}", backups.retirement(location)));
+                report(code, format!("{} {advice}{}", backup.line(), retirement.unwrap_or_default()));
+            }
         }
-        let more = problems.len().saturating_sub(BACKUP_PROBLEMS_MAX);
-        findings.extend(problems.into_iter().take(BACKUP_PROBLEMS_MAX));
-        if more > 0 {
-            let text = format!("{more} more databases have no recent backup.");
-            findings.push(Finding::new(FindingCode::NoRecentBackup, text));
+        let more = problems.split_off(BACKUP_PROBLEMS_MAX.min(problems.len()));
+        findings.extend(problems);
+        if !more.is_empty() {
+            let is_covered = more.iter().all(|finding| finding.code == FindingCode::BackupLate);
+            let code = if is_covered { FindingCode::BackupLate } else { FindingCode::NoRecentBackup };
+            findings.push(Finding::new(code, format!("{} more backups are late or missing.", more.len())));
         }
     }
 }

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use dqlite::tooling::rights::{read_rights, rights_digest, rights_path};
+use dqlite::tooling::size_limits::LIMITS_DATABASE;
 use dqlite::{Client, Error};
 
 use crate::cluster::arguments::ClusterArguments;
@@ -17,7 +18,9 @@ use crate::cluster::loading::ServerLoading;
 use crate::cluster::locks::{RunLockStatus, locked_databases};
 use crate::cluster::readiness::{Unready, unready_voters};
 use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
-use crate::cluster::tables::{ConnectionRow, DatabaseRow, DigestRow, ServerRow, StatusRow, ask_each, read};
+use crate::cluster::tables::{
+    BackupRow, ConnectionRow, DatabaseRow, DigestRow, ServerRow, StatusRow, ask_each, read,
+};
 
 /// The status tables of one node. A table that the node has failed to send is empty.
 #[derive(Default)]
@@ -30,13 +33,15 @@ pub struct NodeTables {
     pub databases: Option<Vec<DatabaseRow>>,
     pub connections: Vec<ConnectionRow>,
     pub digests: Vec<DigestRow>,
+    pub backups: Vec<BackupRow>,
 }
 
 impl NodeTables {
     /// Returns `None` if the node runs C dqlite, or has stopped responding.
     async fn fetch(client: Client, address: String) -> Option<NodeTables> {
         let status = StatusRow::read(&client, &address).await.ok()?;
-        let (servers, databases, connections, digests) = tokio::join!(
+        let (servers, databases, connections, digests, backups) = tokio::join!(
+            read(&client, &address),
             read(&client, &address),
             read(&client, &address),
             read(&client, &address),
@@ -49,6 +54,7 @@ impl NodeTables {
             databases: databases.ok(),
             connections: connections.unwrap_or_default(),
             digests: digests.unwrap_or_default(),
+            backups: backups.unwrap_or_default(),
         })
     }
 
@@ -69,6 +75,8 @@ pub struct ClusterSnapshot {
     pub blockers: Vec<BlockingTransaction>,
     /// The command line that ends a blocking transaction, without the transaction's id.
     pub end_transaction_command: String,
+    /// The command line that retires a backup, without the backup's location.
+    pub retire_command: String,
     /// The locks of `dqlite run`, by the name of the locked database.
     pub locks: BTreeMap<String, Result<RunLockStatus, Error>>,
     /// The databases without tables, among those that `--max-backup-age` would otherwise report.
@@ -96,11 +104,14 @@ impl ClusterSnapshot {
             nodes,
             unready,
             end_transaction_command: cluster.command("end-transaction", ""),
+            retire_command: cluster.command("backup", "--retire"),
             local_rights: local_rights(cluster),
             ..ClusterSnapshot::default()
         };
         if let Some(leader) = snapshot.leader_tables() {
-            locked.extend(locked_databases(leader.databases()));
+            // The database that remembers the backups is named like a lock of the size limits.
+            let listed = locked_databases(leader.databases());
+            locked.extend(listed.into_iter().filter(|name| name != LIMITS_DATABASE));
             snapshot.blockers = blockers_of(client, &leader.address).await.unwrap_or_default();
         }
         if snapshot.survey.leader.is_some() {

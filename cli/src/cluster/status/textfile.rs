@@ -45,8 +45,12 @@ pub fn render(findings: &[Finding], values: &CheckedValues) -> String {
         gauge("findings", "Number of problems and warnings with these labels.", counts),
         gauge("lock_held", "Whether an instance holds the application lock.", held),
         gauge("standbys", "Number of checked standbys that wait for the application lock.", standbys),
-        gauge("backup_recent", "Whether the newest backup is younger than --max-backup-age.", recent),
-        gauge("backup_age_seconds", "Age of the newest backup at the time of the check.", ages),
+        gauge("backup_recent", "Whether all backups are younger than --max-backup-age.", recent),
+        gauge(
+            "backup_age_seconds",
+            "Age of the backup that is furthest behind, at the time of the check.",
+            ages,
+        ),
     ]
     .concat()
 }

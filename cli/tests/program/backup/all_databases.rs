@@ -143,7 +143,9 @@ fn a_staged_transaction_is_followed_and_restored_whole_or_not_at_all() {
     let backups = backups.map(|backup| backup.after("copied"));
     let before = last_index(&node);
     exec(&node, "app", "INSERT INTO t VALUES (zeroblob(9000000))");
-    let commit = last_index(&node);
+    // The last entry may instead be the one with which the leader saves the ages of the backups.
+    let commit =
+        node.open("app").integer("SELECT max(first_index) FROM dqlite_digests WHERE database = 'app'");
     assert!(commit > before + 2, "it was not staged");
     for (backup, place) in backups.into_iter().zip(["one", "all/app"]) {
         assert_eq!(backup.stop().matches("\"copied\"").count(), 1);

@@ -12,7 +12,8 @@ const KEY: &str = "--encryption-key=key";
 
 /// Returns the newest digest of each database.
 fn digests(sandbox: &Sandbox, address: &str) -> BTreeMap<String, String> {
-    let sql = "SELECT hex(database) || ' ' || digest FROM dqlite_digests ORDER BY last_index";
+    let sql = "SELECT hex(database) || ' ' || digest FROM dqlite_digests \
+               WHERE database NOT LIKE 'dqlite_limits%' ORDER BY last_index";
     let (code, text) = sandbox.run(&["-s", address, "app", sql]);
     assert_eq!(code, 0, "{text}");
     text.lines().filter_map(|line| line.split_once(' ')).map(|(a, b)| (a.into(), b.into())).collect()

@@ -36,7 +36,7 @@ impl Sandbox {
 
     /// Returns the index of the newest commit to `app`.
     fn index(&self) -> String {
-        self.json(&["backup", "-s", &self.server.address, "app", "index.db"]).1["index"].to_string()
+        self.sql("app", "SELECT max(first_index) FROM dqlite_digests WHERE database = 'app'").trim().into()
     }
 
     #[track_caller]

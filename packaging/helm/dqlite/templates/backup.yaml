@@ -40,6 +40,8 @@ spec:
       app.kubernetes.io/name: {{ $name }}
   template:
     {{- include "dqlite.pod" (dict "root" . "name" $name) | nindent 4 }}
+      # The cluster knows a directory by its path and host name, which must not change with the pod.
+      hostname: dqlite-backup
       # A stop stores all that is committed, and waits for the first base backup.
       terminationGracePeriodSeconds: 300
 {{- end }}

@@ -10,9 +10,8 @@
 //! reads slowly delays only itself. If the log does not have the position, for example because a snapshot has
 //! replaced that part of the log, the request fails, and the client must fetch a new copy.
 //!
-//! This file also handles two related requests. [DIGEST] returns the checksum that a database had at an
-//! earlier log index, with which a client verifies its copy. BACKUP_STORED reports a finished backup, for
-//! monitoring.
+//! This file also handles [DIGEST], which returns the checksum that a database had at an earlier log index.
+//! With that checksum, a client verifies its copy.
 //!
 //! [DIGEST]: ../../../../docs/internals/glossary.md#digest
 
@@ -82,13 +81,6 @@ impl GatewaySession {
             }
         }
         self.dump(name, true, any_size).await
-    }
-
-    /// Executes BACKUP_STORED: records that a backup of `database` has everything up to `age_ms` ago.
-    pub(super) fn note_backup(&mut self, database: &[u8], age_ms: u64) {
-        let registry = &self.gateway.resources.registry;
-        self.gateway.records.backups.note(registry, database, Duration::from_millis(age_ms));
-        response::empty(&mut self.out);
     }
 
     /// Executes DIGEST: responds with the digest that `database` had after the entry `index`. The response is

@@ -26,6 +26,7 @@
 //! | `watch` | tells a page client how long it may use its cached pages without asking the leader |
 //! | `keep` | retains old database versions for long transactions of page clients |
 //! | `changes` | streams committed transactions, for example to a backup |
+//! | `backups` | takes note of how recent a backup is |
 //! | `staged_changes` | streams a transaction that is so large that it spans several Raft log entries |
 //! | `admin` | changes the cluster's membership, or transfers the leadership |
 //! | `blockers` | lets an operator end a transaction that blocks other writers |
@@ -35,6 +36,7 @@
 //! [page client]: ../../../../docs/internals/glossary.md#page-client
 
 mod admin;
+mod backups;
 mod batch;
 mod blockers;
 mod changes;
@@ -645,7 +647,10 @@ impl GatewaySession {
             Request::Digest { index, name } => self.past_digest(index, &name),
             Request::EndTransaction { id } => Box::pin(self.end_transaction(id)).await?,
             Request::Keep(keep) => self.keep_versions(&keep)?,
-            Request::BackupStored { age_ms, name } => self.note_backup(&name, age_ms),
+            Request::BackupStored { age_ms, name, location, is_last } => {
+                Box::pin(self.note_backup(&name, &location, age_ms, is_last)).await;
+            }
+            Request::RetireBackup { location } => self.retire_backup(&location),
             Request::Describe { format } => self.describe(format)?,
             Request::Weight { weight } => self.set_weight(weight),
             Request::Roles { history } => self.exchange_roles(history),
@@ -728,6 +733,7 @@ impl GatewaySession {
     fn cluster(&mut self, format: u64, tells_id: bool) -> Result<(), RequestFailure> {
         if let Some(table) = status_table(format).and_then(|n| self.gateway.resources.tables().get(n)) {
             self.gateway.resources.registry.refresh_shown_size_limits();
+            self.gateway.records.backups.refresh(&self.gateway.resources.registry);
             return Ok(report::answer(self.visible_part(table).as_ref().unwrap_or(table), &mut self.out)?);
         }
         let format = ClusterFormat::from_u64(format).ok_or(failure::UNKNOWN_CLUSTER_FORMAT)?;

@@ -143,6 +143,10 @@ impl Storage for Bucket {
         Ok(ListedRange { entries, has_more })
     }
 
+    fn global_name(&self) -> String {
+        self.client.settings.global_name()
+    }
+
     fn is_remote(&self) -> bool {
         true
     }

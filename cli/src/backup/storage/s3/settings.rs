@@ -128,6 +128,13 @@ impl BucketSettings {
         format!("{}/{}/{}", self.server(&self.region).1, self.bucket, self.prefix)
     }
 
+    /// Returns `s3://BUCKET/PREFIX` for AWS, whose bucket names are unique. For another server, returns the
+    /// same with `@HOST` after the bucket.
+    pub fn global_name(&self) -> String {
+        let server = if self.is_aws() { String::new() } else { format!("@{}", self.server(&self.region).1) };
+        format!("s3://{}{server}/{}", self.bucket, self.prefix).trim_end_matches('/').into()
+    }
+
     /// Returns the URL of the object `name`, or of the bucket if `name` is empty. A name that starts with
     /// `../` refers to the parent of the prefix.
     pub fn url(&self, region: &str, name: &str, query: &[(&str, String)]) -> String {

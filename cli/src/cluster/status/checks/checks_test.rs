@@ -13,7 +13,7 @@ use crate::cluster::status::finding::Finding;
 use crate::cluster::status::requirements::CheckArguments;
 use crate::cluster::status::snapshot::{ClusterSnapshot, NodeTables};
 use crate::cluster::survey::{Foreign, NoAnswer, SurveyedCluster, SurveyedMember};
-use crate::cluster::tables::{DatabaseRow, DigestRow, ServerRow, StatusRow, Unsigned};
+use crate::cluster::tables::{BackupRow, DatabaseRow, DigestRow, ServerRow, StatusRow, Unsigned};
 
 /// The options of `dqlite status`, a change of the snapshot, and the findings as `code@server/database`.
 type Case = (&'static str, fn(&mut ClusterSnapshot), &'static str);
@@ -40,6 +40,7 @@ fn healthy() -> ClusterSnapshot {
             databases: Some(vec![DatabaseRow { name: "app".into(), size: 90_000, ..DatabaseRow::default() }]),
             connections: Vec::new(),
             digests: vec![digest],
+            backups: Vec::new(),
         });
     }
     snapshot
@@ -261,6 +262,14 @@ fn requirements_add_problems_and_leaving_excuses_only_absence() {
     fn free_lock(snapshot: &mut ClusterSnapshot) {
         snapshot.locks.insert("app".into(), Ok(RunLockStatus::default()));
     }
+    /// The first node has missed the last reports of "b", and another has only a recent copy to a file.
+    fn two_backups(snapshot: &mut ClusterSnapshot, ages_ms: [u64; 2]) {
+        let row =
+            |location: &str, age_ms| BackupRow { database: "app".into(), location: location.into(), age_ms };
+        snapshot.nodes[0].backups = vec![row("b", 600_000)];
+        snapshot.nodes[1].backups = vec![row("a", ages_ms[0]), row("b", ages_ms[1])];
+        app(snapshot, 2).backup_age_ms = Some(0);
+    }
     fn unreadable_lock(snapshot: &mut ClusterSnapshot) {
         snapshot.locks.insert("app".into(), Err(Error::NotCommitted(Cause::Timeout)));
     }
@@ -278,6 +287,9 @@ fn requirements_add_problems_and_leaving_excuses_only_absence() {
         ("--max-backup-age=1m", |s| s.empty_databases = ["app".into()].into(), ""),
         ("--max-backup-age=1m", |s| app(s, 2).backup_age_ms = Some(60_000), ""),
         ("--max-backup-age=1m", |s| app(s, 2).backup_age_ms = Some(60_001), "no_recent_backup/app"),
+        ("", |s| two_backups(s, [60_001, 60_001]), ""),
+        ("--max-backup-age=1m", |s| two_backups(s, [0, 60_000]), ""),
+        ("--max-backup-age=1m", |s| two_backups(s, [60_001, 0]), "backup_late/app"),
         ("--max-backup-age=1m --backup-of=apq", |_| {}, "database_missing/apq"),
         ("--max-backup-age=1m", |s| s.nodes.clear(), "check_incomplete"),
     ]);
