@@ -192,7 +192,11 @@ impl<'a> SearchQuery<'a> {
             turns: Vec::new(),
         };
         search.examine(&mut replay.mirror)?;
-        replay.run(&mut search, "searching the history")?;
+        if self.since_ms.or(self.until_ms).is_some() {
+            replay.run_by_time(&mut search, "searching the history")?;
+        } else {
+            replay.run(&mut search, "searching the history")?;
+        }
         if search.is_outdated {
             search.examine(&mut replay.mirror)?;
         }
