@@ -44,6 +44,7 @@ pub fn is_missing_collation(message: &str) -> bool {
 pub fn is_unsupported_schema(message: &str) -> bool {
     let lacks = |what| message.contains(&format!("no such {what}"));
     message.contains("malformed database schema")
+        || message.contains("unknown function")
         || ["collation", "function", "module", "tokenizer"].into_iter().any(lacks)
 }
 

@@ -4,12 +4,13 @@ use std::ops::RangeInclusive;
 
 use anyhow::{Context, Result, bail};
 use clap::ArgGroup;
+use dqlite::Client;
 use serde::Serialize;
 
 use super::commit::{CommitOutcome, commit};
+use super::draft::{Draft, DraftPurpose};
 use super::history::{History, HistoryReplay};
 use super::report::{ConflictList, UndoPlan};
-use super::revert::Draft;
 use super::review::{LOOKBACK, Review};
 use super::rows::Mistake;
 use super::script;
@@ -30,7 +31,7 @@ use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 const USAGE: &str =
     "dqlite undo [OPTIONS] -s <ADDRESS,...> <DATABASE> --from-backup <PLACE> --was-true <QUERY>
-       dqlite undo [OPTIONS] -s <ADDRESS,...> <DATABASE> --from-backup <PLACE> --index <INDEX[-INDEX]>";
+       dqlite undo [OPTIONS] -s <ADDRESS,...> <DATABASE> --from-backup <PLACE> --index <INDEX[-INDEX],...>";
 
 const SAMPLED: &str = "The query reads many pages, so it was not run after every commit. It may have turned \
     false at other times too";
@@ -43,7 +44,7 @@ const SAMPLED: &str = "The query reads many pages, so it was not run after every
 ///
 /// If a later change conflicts with the undo, for example because a new row has taken the key of a deleted
 /// row, the command lists the conflicts, changes nothing, and exits with status 1. It does the same if the
-/// mistake has already been undone.
+/// result would differ from the earlier state, or if the mistake has already been undone.
 ///
 /// The directory named by the environment variable TMPDIR needs room for a copy of the database.
 ///
@@ -63,9 +64,10 @@ pub struct UndoArguments {
     /// true if its first value would satisfy a WHERE clause. A query of a missing table counts as false
     #[arg(long, value_name = "QUERY", group = "mistake", allow_hyphen_values = true)]
     was_true: Option<String>,
-    /// Revert the commit with this log index, or all commits in a range such as 4711-4720
-    #[arg(long, value_name = "INDEX[-INDEX]", group = "mistake", value_parser = index_range)]
-    index: Option<RangeInclusive<u64>>,
+    /// Revert the commits with these log indexes, as in 4711 or 4705,4711-4720
+    #[arg(long, value_name = "INDEX[-INDEX],...", group = "mistake")]
+    #[arg(value_delimiter = ',', value_parser = index_range)]
+    index: Vec<RangeInclusive<u64>>,
     /// Search only the commits since this time, which is written as for `dqlite restore --at`. Commit times
     /// are accurate to two seconds, so the search has that margin. By default, it reads the whole backup
     #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = time::parse)]
@@ -96,6 +98,29 @@ fn index_range(text: &str) -> Result<RangeInclusive<u64>> {
         bail!("the lower index must come first");
     }
     Ok(first..=last)
+}
+
+/// Sorts `ranges`, and joins those that overlap.
+fn without_overlaps(mut ranges: Vec<RangeInclusive<u64>>) -> Vec<RangeInclusive<u64>> {
+    ranges.sort_by_key(|range| *range.start());
+    ranges.dedup_by(|next, kept| {
+        let overlaps = next.start() <= kept.end();
+        if overlaps {
+            *kept = *kept.start()..=*kept.end().max(next.end());
+        }
+        overlaps
+    });
+    ranges
+}
+
+/// An undo that has been tried on the local copy.
+struct PreparedUndo<'a> {
+    replay: HistoryReplay<'a>,
+    review: Review,
+    trial: Draft,
+    plan: UndoPlan,
+    /// Whether later commits have made the query of `--was-true` true again.
+    is_true_again: bool,
 }
 
 /// The output with `--json`, once the mistake is known.
@@ -136,31 +161,40 @@ fn with_advice(problem: anyhow::Error) -> anyhow::Error {
         return followed_by(problem, advice);
     }
     if foreign_messages::is_unsupported_schema(&render(&problem)) {
-        return followed_by(problem, "If an SQLite extension has what is missing, name it with --extension");
+        let advice = format!(
+            "This program uses SQLite {}. If that is too old for the schema, run the command on a machine \
+             with the application's SQLite. If an extension has what is missing, name it with --extension",
+            rusqlite::version()
+        );
+        return followed_by(problem, &advice);
     }
     problem
 }
 
 impl UndoArguments {
     fn undo(&self) -> Result<CommandOutcome> {
-        let UndoArguments { cluster, database, consent, .. } = self;
-        refuse_link_as_database(database)?;
+        refuse_link_as_database(&self.database)?;
         self.extensions.load()?;
         let query = self.was_true.as_deref().map(|sql| SearchQuery::new(sql, self.since, self.until));
         let query = query.transpose()?;
         let archive = self.open_backup()?;
-        let client = cluster.client()?;
-        let history = History::open(&archive, &client, cluster.timeout())?;
-        let found = query.as_ref().map(|query| query.find(&history)).transpose()?;
-        let range = found.as_ref().map(|found| found.index..=found.index).or(self.index.clone());
-        let range = range.expect("clap demands --was-true or --index");
+        let client = self.cluster.client()?;
+        let history = History::open(&archive, &client, self.cluster.timeout())?;
+        let prepared = self.prepare(&history, query)?;
+        self.act(&client, &history, prepared)
+    }
 
-        let mut replay = history.begin(RestoreTarget::Index(range.start().saturating_sub(LOOKBACK)))?;
-        let mut review = Review::new(range.clone(), &replay.mirror, history.restore_advice())?;
+    /// Finds the mistake, and tries to revert it on a local copy. Prints nothing, and changes nothing.
+    fn prepare<'a>(&self, history: &'a History<'a>, query: Option<SearchQuery>) -> Result<PreparedUndo<'a>> {
+        let found = query.as_ref().map(|query| query.find(history)).transpose()?;
+        let mut ranges = without_overlaps(self.index.clone());
+        ranges.extend(found.as_ref().map(|found| found.index..=found.index));
+        let mut replay = history.begin(RestoreTarget::Index(ranges[0].start().saturating_sub(LOOKBACK)))?;
+        let mut review = Review::new(&ranges, &replay.mirror, history.restore_advice())?;
         replay.run(&mut review, "checking the commits")?;
-        review.end_range(None)?;
+        review.finish()?;
         // One digit too many must not revert all later work.
-        if *range.end() > replay.mirror.index.max(history.last_index()?) {
+        if *ranges[ranges.len() - 1].end() > replay.mirror.index.max(history.last_index()?) {
             bail!("the range ends in the future. The last commit is {}", replay.mirror.index);
         }
         let is_true_again = query.map_or(Ok(false), |query| query.is_true_in(replay.mirror.pages()))?;
@@ -171,73 +205,69 @@ impl UndoArguments {
         if is_true_again {
             notes.push("The query is true again now".into());
         }
-        let plan = UndoPlan::of(&review, notes)?;
+        let purpose = if self.print_sql { DraftPurpose::Script } else { DraftPurpose::Trial };
+        let trial = Draft::new(review.mistake(), &replay.mirror, purpose).reword(|problem| {
+            format!("the mistake cannot be reverted: {problem}. {}", review.alternative())
+        })?;
+        let plan = UndoPlan::of(&review, &trial, notes)?;
+        Ok(PreparedUndo { replay, review, trial, plan, is_true_again })
+    }
+
+    /// Prints the plan or the script. Unless something stands in the way, asks and commits.
+    fn act(&self, client: &Client, history: &History, prepared: PreparedUndo) -> Result<CommandOutcome> {
+        let UndoArguments { database, consent, .. } = self;
+        let PreparedUndo { mut replay, mut review, trial, mut plan, is_true_again } = prepared;
         let mistake = review.mistake();
-        if !consent.json && !self.print_sql && !mistake.is_undone()? {
+        let is_undone = mistake.is_undone()?;
+        if self.print_sql && !is_undone {
+            script::print(&plan.subject, mistake, &trial, &replay.mirror)?;
+            if let count @ 1.. = ConflictList::of(mistake, &trial)?.conflict_count {
+                eprintln!("The script has {}. Edit it before you run it", counted(count, "conflict"));
+            }
+            return Ok(CommandOutcome::Good);
+        }
+        if !consent.json && !is_undone {
             plan.print();
         }
-
-        // With --yes, the attempt under the write lock finds the same conflicts as a trial.
-        let commits_at_once = consent.yes && !self.dry_run && !self.print_sql && !is_true_again;
-        if !commits_at_once || mistake.has_conflict()? || mistake.is_undone()? {
-            let draft = Draft::new(mistake, &replay.mirror).reword(|problem| {
-                format!("the mistake cannot be reverted: {problem}. {}", review.alternative())
-            })?;
-            if self.print_sql && !mistake.is_undone()? {
-                script::print(&plan.subject(), mistake, &draft, &replay.mirror)?;
-                if let count @ 1.. = ConflictList::of(mistake, &draft)?.conflict_count {
-                    eprintln!("The script has {}. Edit it before you run it", counted(count, "conflict"));
-                }
-                return Ok(CommandOutcome::Good);
-            }
-            if let Some(outcome) = self.report_obstacles(&plan, mistake, &draft)? {
-                return Ok(outcome);
-            }
+        if let Some(outcome) = self.report_obstacles(&plan, mistake, &trial)? {
+            return Ok(outcome);
         }
         if is_true_again {
             bail!(
                 "nothing was changed, because later commits have made the query true again. To revert {} \
                  anyway, use --index {}",
-                plan.subject(),
-                range.start()
+                plan.subject,
+                review.spans[0].start()
             );
         }
         if self.dry_run || consent.json && !consent.yes {
-            self.report(
-                &plan,
-                "planned",
-                None,
-                "Nothing conflicts with the undo. Nothing was changed, because of --dry-run",
-            );
+            let text = "Nothing conflicts with the undo. Nothing was changed, because of --dry-run";
+            self.report(&plan, "planned", None, text);
             return Ok(if self.dry_run { CommandOutcome::Good } else { CommandOutcome::Bad });
         }
-        runtime()?.block_on(warn_of_holders(&client, &[database]));
-        self.ask_and_commit(&plan, &history, &mut replay, &mut review)
-    }
-
-    fn ask_and_commit(
-        &self,
-        plan: &UndoPlan,
-        history: &History,
-        replay: &mut HistoryReplay,
-        review: &mut Review,
-    ) -> Result<CommandOutcome> {
-        let UndoArguments { database, consent, .. } = self;
-        if !consent::is_given(consent, &format!("Revert {} of {}?", plan.subject(), printable(database))) {
+        runtime()?.block_on(warn_of_holders(client, &[database]));
+        let subject = format!("{} of {}", plan.subject, printable(database));
+        if !consent::is_given(consent, &format!("Revert {subject}?")) {
             return Ok(CommandOutcome::Bad);
         }
-        match commit(&history.db, replay, review)? {
-            CommitOutcome::Committed(index) => {
-                let text = format!(
-                    "Reverted {} of {}. The undo is commit {index}",
-                    plan.subject(),
-                    printable(database)
+        match commit(&history.db, &mut replay, &mut review, &trial)? {
+            CommitOutcome::Committed(draft, index) => {
+                let mut text = String::new();
+                // Commits since the trial may have taken further rowids.
+                for note in draft.notes.into_iter().filter(|note| !trial.notes.contains(note)) {
+                    text += &format!("{}.\n", printable(&note));
+                    plan.notes.push(note);
+                }
+                self.report(
+                    &plan,
+                    "done",
+                    Some(index),
+                    &format!("{text}Reverted {subject}. The undo is commit {index}"),
                 );
-                self.report(plan, "done", Some(index), &text);
                 Ok(CommandOutcome::Good)
             }
             CommitOutcome::Obstructed(draft) => {
-                Ok(self.report_obstacles(plan, review.mistake(), &draft)?.unwrap_or(CommandOutcome::Bad))
+                Ok(self.report_obstacles(&plan, review.mistake(), &draft)?.unwrap_or(CommandOutcome::Bad))
             }
         }
     }
@@ -281,7 +311,7 @@ impl UndoArguments {
                 format!(
                     "later commits have already reverted {}, so nothing was changed. If the mistake has been \
                      repeated since, undo the repetition",
-                    plan.subject()
+                    plan.subject
                 ),
             ),
             0 => return Ok(None),

@@ -11,9 +11,9 @@ use anyhow::{Context, Result, bail};
 use dqlite::tooling::page_copy::{CommitError, PageCopy};
 use dqlite::{Database, Error};
 
+use super::draft::{Draft, DraftPurpose};
 use super::history::HistoryReplay;
 use super::pages::Pages;
-use super::revert::Draft;
 use super::review::Review;
 use crate::backup::archive::{DatabasePage, PAGE_SIZE};
 use crate::cluster::arguments::{explained, runtime};
@@ -26,14 +26,19 @@ const ATTEMPTS_MAX: u32 = 5;
 
 /// The result of [`commit`].
 pub enum CommitOutcome {
-    /// The undo has this log index.
-    Committed(u64),
+    /// This draft was committed with this log index.
+    Committed(Draft, u64),
     /// Nothing was changed, because of the obstacles in this draft and in the mistake's ledger.
     Obstructed(Draft),
 }
 
-/// Reverts the mistake of `review` in `db`.
-pub fn commit(db: &Database, replay: &mut HistoryReplay, review: &mut Review) -> Result<CommitOutcome> {
+/// Reverts the mistake of `review` in `db`. `trial` is the draft that the plan was made from.
+pub fn commit(
+    db: &Database,
+    replay: &mut HistoryReplay,
+    review: &mut Review,
+    trial: &Draft,
+) -> Result<CommitOutcome> {
     let runtime = runtime()?;
     let unchanged = |problem: &str| format!("{}. Nothing was changed", problem.trim_end_matches('.'));
     for _ in 0..ATTEMPTS_MAX {
@@ -46,7 +51,7 @@ pub fn commit(db: &Database, replay: &mut HistoryReplay, review: &mut Review) ->
         )?;
         replay.catch_up_locked(locked.version, review).reword(unchanged)?;
         let mistake = review.mistake();
-        let draft = Draft::new(mistake, &replay.mirror).reword(unchanged)?;
+        let draft = Draft::new(mistake, &replay.mirror, DraftPurpose::Commit(trial)).reword(unchanged)?;
         if !draft.conflicts.is_empty() || mistake.has_conflict()? || mistake.is_undone()? {
             return Ok(CommitOutcome::Obstructed(draft));
         }
@@ -55,7 +60,7 @@ pub fn commit(db: &Database, replay: &mut HistoryReplay, review: &mut Review) ->
         }
         let mut header = HeaderPage([0; PAGE_SIZE]);
         draft.pages.read(1, &mut header.0)?;
-        let header = header.committed_after(&HeaderPage(first_page));
+        let header = header.undoing(&HeaderPage(first_page));
         let mut numbers = draft.pages.own_pages();
         numbers.retain(|number| (2..=header.size()).contains(number));
         numbers.insert(0, 1);
@@ -65,7 +70,7 @@ pub fn commit(db: &Database, replay: &mut HistoryReplay, review: &mut Review) ->
         };
         let _progress = ProgressLine::if_slow("committing");
         match runtime.block_on(uploader.commit(locked.version, header.size(), numbers, read)) {
-            Ok(committed) => return Ok(CommitOutcome::Committed(committed.index)),
+            Ok(committed) => return Ok(CommitOutcome::Committed(draft, committed.index)),
             Err(CommitError::Conflict) => {}
             Err(CommitError::Unreadable(error)) => return Err(error).reword(unchanged),
             Err(CommitError::Client(Error::Unknown(cause))) => bail!(

@@ -9,7 +9,7 @@
 //!    which the query turned false.
 //! 2. It replays the history again. At the mistake, it records the changed rows in a *ledger*. It checks each
 //!    later commit against the ledger, up to the present. The local copy then equals the live database.
-//! 3. It tries the undo on the local copy, shows the result, and asks.
+//! 3. It tries the undo on the local copy, compares the result with the earlier state, shows it, and asks.
 //! 4. It takes the write lock, checks the commits that were made meanwhile, reverts the mistake on the local
 //!    copy, and commits the changed pages. The nodes execute no SQL.
 //!
@@ -22,7 +22,11 @@
 //! | `command` | the options, and the order of the steps |
 //! | `report`, `script` | print the plan and its conflicts, for people, as JSON or as SQL |
 //! | `commit` | step 4 |
-//! | `revert`, `full_text` | revert the rows on the local copy, and keep full-text indexes correct |
+//! | `draft` | reverts the mistake on the local copy, and checks the result |
+//! | `revert` | reverts the rows of one table |
+//! | `rowids` | finds references to a rowid that a later row has taken |
+//! | `computed` | checks generated columns and index entries |
+//! | `full_text` | restores and checks full-text indexes |
 //! | `review` | step 2 |
 //! | `search` | step 1 |
 //! | `history` | replays the commits of the backup and of the leader's log |
@@ -32,12 +36,15 @@
 
 mod command;
 mod commit;
+mod computed;
+mod draft;
 mod full_text;
 mod history;
 mod pages;
 mod report;
 mod revert;
 mod review;
+mod rowids;
 mod rows;
 mod script;
 mod search;

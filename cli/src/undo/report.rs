@@ -3,9 +3,9 @@
 use anyhow::Result;
 use serde::Serialize;
 
-use super::revert::{Draft, OtherConflict};
+use super::draft::{Draft, OtherConflict};
 use super::review::{CommitSummary, Review, RowCounts, TableSummary};
-use super::rows::{Action, AffectedTable, Mistake, RowChange, Table};
+use super::rows::{Action, AffectedTable, LaterEffect, LaterWork, Mistake, RowChange, Table};
 use super::value::{StoredValue, assignments};
 use crate::output::printable;
 use crate::output::progress::counted;
@@ -25,7 +25,12 @@ pub struct UndoPlan {
     tables: Vec<TablePlan>,
     /// Nearby commits that have changed related tables, and are not reverted.
     neighbours: Vec<CommitSummary>,
-    notes: Vec<String>,
+    #[serde(flatten)]
+    later_work: LaterWork,
+    pub notes: Vec<String>,
+    /// Names the reverted commits, as in "commit 7" or "commits 7 to 9, 12".
+    #[serde(skip)]
+    pub subject: String,
 }
 
 /// The numbers of rows that the undo inserts, deletes and updates in one table.
@@ -113,32 +118,34 @@ impl TablePlan {
 }
 
 impl UndoPlan {
-    pub fn of(review: &Review, mut notes: Vec<String>) -> Result<UndoPlan> {
+    pub fn of(review: &Review, draft: &Draft, mut notes: Vec<String>) -> Result<UndoPlan> {
         let mistake = review.mistake();
         let tables =
             mistake.changed_tables().map(|table| TablePlan::of(mistake, table)).collect::<Result<_>>()?;
-        for name in mistake.changed_indexes.keys() {
-            notes.push(format!("The full-text index {name} is brought up to date"));
-        }
+        notes.extend_from_slice(&draft.notes);
         for (name, value) in &mistake.sequences {
             notes.push(format!("The AUTOINCREMENT counter of {name} is raised to at least {value}"));
         }
-        Ok(UndoPlan { commits: review.commits.clone(), tables, neighbours: review.neighbours.clone(), notes })
-    }
-
-    /// Names the reverted commits, as in "commit 7" or "commits 7 to 9".
-    pub fn subject(&self) -> String {
-        match &self.commits[..] {
-            [first, .., last] => format!("commits {} to {}", first.index, last.index),
-            commits => format!("commit {}", commits[0].index),
-        }
+        let spans = review.spans.iter().map(|span| match (span.start(), span.end()) {
+            (first, last) if first == last => first.to_string(),
+            (first, last) => format!("{first} to {last}"),
+        });
+        let noun = if review.commits.len() == 1 { "commit" } else { "commits" };
+        Ok(UndoPlan {
+            commits: review.commits.clone(),
+            tables,
+            neighbours: review.neighbours.clone(),
+            later_work: mistake.later_work.clone(),
+            notes,
+            subject: format!("{noun} {}", Vec::from_iter(spans).join(", ")),
+        })
     }
 
     pub fn print(&self) {
         match &self.commits[..] {
             [commit] => println!("The mistake is commit {}, made at {} UTC.", commit.index, commit.time),
             commits => {
-                println!("All {} in the range will be reverted:", counted(commits.len() as u64, "commit"));
+                println!("These {} will be reverted:", counted(commits.len() as u64, "commit"));
                 print_commits(commits);
             }
         }
@@ -163,10 +170,32 @@ impl UndoPlan {
         if !self.neighbours.is_empty() {
             println!("\nThese neighbouring commits changed related tables, and are not reverted:");
             print_commits(&self.neighbours);
-            println!("If some belong to the mistake, revert them together with --index FIRST-LAST.");
+            println!("If some belong to the mistake, revert them together with --index INDEX,INDEX,...");
         }
+        print_later_work(&self.later_work);
         println!();
     }
+}
+
+fn print_later_work(LaterWork { later_commits, later_commit_count }: &LaterWork) {
+    if later_commits.is_empty() {
+        return;
+    }
+    println!("\nThese later commits stay, but may have been meant for the reverted rows too:");
+    let lines = later_commits.iter().map(|commit| {
+        let deed = match commit.effect {
+            LaterEffect::ChangesAffectedRows => "changed other columns of rows that the undo updates",
+            LaterEffect::ChangesMostRows => "changed most rows",
+            LaterEffect::AddsColumn => "added a column",
+        };
+        let text = printable(&format!("{}: {deed}", commit.table));
+        vec![format!("  {}", commit.index), format!("{} UTC", commit.time), text]
+    });
+    print!("{}", aligned(lines));
+    if let more @ 1.. = later_commit_count - later_commits.len() as u64 {
+        println!("  and {more} more");
+    }
+    println!("The undo cannot see a value that was written again, and repeats nothing for restored rows.");
 }
 
 fn print_commits(commits: &[CommitSummary]) {
@@ -217,7 +246,7 @@ impl ConflictList {
     }
 
     pub fn print(&self) {
-        println!("Later changes conflict with the undo:");
+        println!("The undo has these conflicts:");
         for ListedConflict { table, row, reason } in &self.conflicts {
             let row = row.as_ref().map(|row| format!(" ({row})")).unwrap_or_default();
             println!("  {}", printable(&format!("{table}{row}: {reason}")));

@@ -1,251 +1,210 @@
-//! Reverts a mistake in a *draft*, a layer over the newest state that holds the changed pages.
+//! Reverts the rows of one table, and checks that each of them is then what it should be.
 //!
-//! The local SQLite does the work in one transaction, with triggers and foreign key actions off. It first
-//! deletes every row that must be deleted or updated, and then inserts the updated and the restored rows.
-//! Updating rows one by one could violate a unique constraint on the way, for example if the mistake has
-//! swapped two values. In this order, a violated constraint is always a real conflict.
+//! The work has four phases, each of which runs for all tables before the next begins:
 //!
-//! An updated row gets its former values only in the columns that the mistake has changed.
+//! 1. Delete the rows that the mistake has inserted.
+//! 2. Update the rows that it has updated, in the columns that it has changed. That can violate a unique
+//!    constraint on the way, for example if the mistake has swapped two values. Such a row is deleted, and
+//!    takes a *detour*.
+//! 3. Insert the rows on a detour, and those that the mistake has deleted. A violated constraint is now a
+//!    real conflict. A row whose rowid is taken is put off.
+//! 4. Insert those rows with new rowids. They come last, so that they take no rowid that another row needs.
 
-use std::rc::Rc;
-
-use anyhow::{Result, anyhow};
-use rusqlite::config::DbConfig;
+use anyhow::Result;
 use rusqlite::{Connection, ErrorCode, params_from_iter};
 
-use super::full_text::IndexUpkeep;
-use super::pages::{Layer, Mirror, PageConnection};
-use super::rows::foreign_keys::{ForeignKeyCheck, Orphans};
-use super::rows::{Action, AffectedTable, Catalog, Mistake, Obstacle, RowChange, Table, judge};
-use super::value::{StoredValue, assignments};
-use crate::import::schema::SchemaObject;
-use crate::output::progress::{ProgressLine, counted};
-use crate::quoting;
+use super::computed::Computations;
+use super::rowids::RowidReferences;
+use super::rows::foreign_keys::ForeignKeyCheck;
+use super::rows::{Action, AffectedTable, Detour, Mistake, Obstacle, OpenState, RowChange, Table, judge};
+use super::value::{StoredValue, parameters};
+use crate::quoting::identifier;
 
-/// A conflict that does not belong to a row of the mistake.
-pub struct OtherConflict {
-    pub table: String,
-    /// The values that identify the rows, if the conflict concerns rows.
-    pub row: Option<String>,
-    pub text: String,
+/// The database that is being reverted, and the states with which its rows are compared.
+pub struct RevertContext<'a> {
+    pub db: &'a Connection,
+    pub mistake: &'a Mistake,
+    /// The state before each part of the mistake.
+    pub earlier: &'a [OpenState],
+    pub newest: &'a OpenState,
 }
 
-/// The result of an attempt to revert a mistake. The conflicts of single rows are in the mistake's ledger.
-pub struct Draft {
-    /// The new state. It is useless if there is any conflict.
-    pub pages: Rc<Layer>,
-    pub conflicts: Vec<OtherConflict>,
-    pub upkeep: IndexUpkeep,
-    /// The statements that raise the AUTOINCREMENT counters.
-    pub sequences: Vec<String>,
-}
-
-impl Draft {
-    pub fn new(mistake: &Mistake, mirror: &Mirror) -> Result<Draft> {
-        let _progress = ProgressLine::if_slow("reverting the rows");
-        let pages = Rc::new(Layer::over(mirror.pages())?);
-        let db = PageConnection::writer(pages.clone())?;
-        db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
-        db.execute_batch("PRAGMA foreign_keys = OFF; PRAGMA main.cache_size = -16000; BEGIN")?;
-        let mut conflicts = Vec::new();
-        let (tables, others): (Vec<_>, Vec<_>) =
-            mistake.objects_to_create().partition(|object| object.kind == "table");
-        for object in tables {
-            conflicts.extend(create(&db, object)?);
-        }
-        let catalog = Catalog::read(&db)?;
-        let upkeep = IndexUpkeep::plan(mistake, &catalog)?;
-        let mut draft = Draft { pages, conflicts, upkeep, sequences: sequence_statements(mistake, &catalog) };
-        if !draft.conflicts.is_empty() {
-            return Ok(draft);
-        }
-        for (number, trigger) in draft.upkeep.triggers.iter().enumerate() {
-            db.execute_batch(&format!("CREATE TEMP TRIGGER dqlite_undo_{number} {trigger}"))?;
-        }
-        let affected = Vec::from_iter(mistake.changed_tables().filter(|table| table.obstacle.is_none()));
-        let checks =
-            ForeignKeyCheck::all(&db, &Vec::from_iter(affected.iter().map(|table| &table.original)))?;
-        let reverters =
-            Vec::from_iter(affected.iter().map(|table| TableReverter::new(&db, mistake, table, &checks)));
-        for reverter in &reverters {
-            reverter.remove_rows()?;
-        }
-        for reverter in &reverters {
-            reverter.insert_rows()?;
-        }
-        for object in others {
-            draft.conflicts.extend(create(&db, object)?);
-        }
-        // A row that could not be reverted would make its children look like further conflicts.
-        if !draft.conflicts.is_empty() || mistake.has_conflict()? {
-            return Ok(draft);
-        }
-        draft.check_foreign_keys(&checks, mistake, mirror)?;
-        if draft.conflicts.is_empty() {
-            for sql in draft.sequences.iter().chain(&draft.upkeep.rebuilds) {
-                db.execute_batch(sql)?;
-            }
-            db.execute_batch("COMMIT")?;
-        }
-        Ok(draft)
-    }
-
-    fn check_foreign_keys(
-        &mut self,
-        checks: &[ForeignKeyCheck],
-        mistake: &Mistake,
-        mirror: &Mirror,
-    ) -> Result<()> {
-        let before = PageConnection::reader(mistake.before.pages.clone())?;
-        let newest = PageConnection::reader(mirror.pages())?;
-        for check in checks {
-            let foreign_key = &check.foreign_key;
-            for Orphans { key, count } in check.new_orphans([&before, &newest])? {
-                self.conflicts.push(OtherConflict {
-                    table: foreign_key.child.clone(),
-                    row: Some(assignments(foreign_key.child_columns.iter().map(String::as_str), &key)),
-                    text: format!(
-                        "{} would refer to a missing row of {}",
-                        counted(count, "row"),
-                        foreign_key.parent
-                    ),
-                });
-            }
-        }
-        Ok(())
-    }
-}
-
-impl Mistake {
-    /// Returns the dropped objects, except for those of a table that a later commit has created again.
-    pub fn objects_to_create(&self) -> impl Iterator<Item = &SchemaObject> {
-        self.dropped.iter().filter(|object| {
-            !self.tables.iter().any(|table| {
-                table.obstacle.is_some() && table.original.name.eq_ignore_ascii_case(&object.table)
-            })
-        })
-    }
-}
-
-/// Creates a dropped object. Returns a conflict if its name is in use.
-fn create(db: &Connection, object: &SchemaObject) -> Result<Option<OtherConflict>> {
-    let SchemaObject { kind, name, table, sql, .. } = object;
-    let is_taken =
-        "SELECT 1 FROM main.sqlite_master WHERE name = ? COLLATE NOCASE AND (type = 'trigger') = ?";
-    if db.prepare(is_taken)?.exists((name, kind == "trigger"))? {
-        let text = format!("a later commit has used the name of the dropped {kind} {name}");
-        return Ok(Some(OtherConflict { table: table.clone(), row: None, text }));
-    }
-    db.execute(sql, [])?;
-    Ok(None)
-}
-
-fn sequence_statements(mistake: &Mistake, catalog: &Catalog) -> Vec<String> {
-    let mut statements = Vec::new();
-    for (name, value) in mistake.sequences.iter().filter(|(name, _)| catalog.table(name).is_some()) {
-        let name = quoting::text(name);
-        statements
-            .push(format!("UPDATE sqlite_sequence SET seq = {value} WHERE name = {name} AND seq < {value}"));
-        statements.push(format!(
-            "INSERT INTO sqlite_sequence SELECT {name}, {value} \
-             WHERE {name} NOT IN (SELECT name FROM sqlite_sequence)"
-        ));
-    }
-    statements
-}
-
-/// Reverts the rows of one table.
-struct TableReverter<'a> {
-    db: &'a Connection,
-    mistake: &'a Mistake,
-    table: &'a AffectedTable,
+/// Reverts the rows of one table. It records their conflicts in the ledger.
+pub struct TableReverter<'a> {
+    context: &'a RevertContext<'a>,
+    pub table: &'a AffectedTable,
     current: &'a Table,
-    /// The statements that remove the row with a given key, including those of the foreign key checks.
-    removal: Vec<String>,
+    computations: Computations,
+    /// The statements of the foreign key checks, whose parameters are the key of a row.
+    before_removal: Vec<String>,
     after_insertion: Vec<String>,
+    removal: String,
+    /// The first reason to doubt a value that SQLite has computed.
+    pub doubt: Option<String>,
+    /// The number of rows that have got a new rowid.
+    pub displaced: u64,
 }
 
 impl<'a> TableReverter<'a> {
-    fn new(
-        db: &'a Connection,
-        mistake: &'a Mistake,
+    pub fn new(
+        context: &'a RevertContext<'a>,
         table: &'a AffectedTable,
+        computations: Computations,
         checks: &[ForeignKeyCheck],
     ) -> Self {
         let current = table.current.as_ref().unwrap_or(&table.original);
-        let mut removal = Vec::from_iter(checks.iter().filter_map(|check| check.before_removal(current)));
-        removal.push(format!(
-            "DELETE FROM {} WHERE {}",
-            current.quoted(),
-            current.condition(|number| format!("?{number}"))
-        ));
-        let after_insertion = checks.iter().filter_map(|check| check.after_insertion(current)).collect();
-        TableReverter { db, mistake, table, current, removal, after_insertion }
+        let condition = current.condition(|number| format!("?{number}"));
+        TableReverter {
+            context,
+            table,
+            current,
+            computations,
+            before_removal: checks.iter().filter_map(|check| check.before_removal(current)).collect(),
+            after_insertion: checks.iter().filter_map(|check| check.after_insertion(current)).collect(),
+            removal: format!("DELETE FROM {} WHERE {condition}", current.quoted()),
+            doubt: None,
+            displaced: 0,
+        }
     }
 
     fn run_for_key(&self, statements: &[String], key: &[StoredValue]) -> Result<()> {
         for sql in statements {
-            self.db.prepare_cached(sql)?.execute(params_from_iter(key))?;
+            self.context.db.prepare_cached(sql)?.execute(params_from_iter(key))?;
         }
         Ok(())
     }
 
-    /// Deletes the rows that are to be deleted or updated, and saves the new content of the latter.
-    fn remove_rows(&self) -> Result<()> {
-        let ledger = &self.mistake.ledger;
-        let original = &self.table.original;
-        let position =
-            |name: &String| self.current.position(name).ok_or_else(|| anyhow!("the column {name} is gone"));
-        let positions: Vec<usize> = original.columns.iter().map(position).collect::<Result<_>>()?;
-        ledger.each(self.table.number, &[Action::Delete, Action::Update], |change| {
+    /// Runs a statement. Returns the message if it violates a constraint.
+    fn attempt<'v>(
+        &self,
+        sql: &str,
+        values: impl Iterator<Item = &'v StoredValue>,
+    ) -> Result<Option<String>> {
+        match self.context.db.prepare_cached(sql)?.execute(params_from_iter(values)) {
+            Ok(_) => Ok(None),
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => {
+                Ok(Some(error.to_string()))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn refuse(&self, change: &RowChange, text: String) -> Result<()> {
+        self.context.mistake.ledger.set_obstacle(change.id, &Obstacle { text, is_reverted: false })
+    }
+
+    /// Runs phase 1 for [`Action::Delete`], or phase 2 for [`Action::Update`].
+    pub fn change_rows(&mut self, action: Action) -> Result<()> {
+        let RevertContext { db, mistake, .. } = self.context;
+        let AffectedTable { number, original, .. } = self.table;
+        mistake.ledger.each(*number, &[action], |change| {
             if change.obstacle.is_some() {
                 return Ok(());
             }
             // The check of the later commits has covered this row. But its work depends on our own parser of
             // pages, so let SQLite confirm the result.
-            let row = self.current.find(self.db, &change.key)?;
-            let now = row.as_ref().map(|row| Vec::from_iter(positions.iter().map(|at| row[*at].clone())));
-            if let Some(obstacle) = judge(original, &change, now.as_deref(), "a later commit") {
-                return ledger.set_obstacle(change.id, &obstacle);
+            let row = self.current.find(db, &change.key)?;
+            let now = row.as_ref().map(|row| &row[..original.columns.len()]);
+            if let Some(obstacle) = judge(original, &change, now, "a later commit") {
+                return mistake.ledger.set_obstacle(change.id, &obstacle);
             }
-            if let Some(mut row) = row.filter(|_| change.action == Action::Update) {
-                for column in change.changed_columns() {
-                    // Only the rowid can differ here, after a REPLACE or a VACUUM. It then stays.
-                    if row[positions[column]] == change.after[column] {
-                        row[positions[column]] = change.before[column].clone();
-                    }
+            self.run_for_key(&self.before_removal, &change.key)?;
+            if let Some(now) = row.filter(|_| action == Action::Update) {
+                let mut row = now.clone();
+                change.revert(&mut row);
+                if self.update(&change.key, &now, &row)? {
+                    return self.confirm(&change, &row);
                 }
-                ledger.set_merged(change.id, &row)?;
+                mistake.ledger.set_detour(*number, &Detour { id: change.id, row, is_displaced: false })?;
             }
-            self.run_for_key(&self.removal, &change.key)
+            self.run_for_key(std::slice::from_ref(&self.removal), &change.key)
         })
     }
 
-    /// Inserts the updated rows, which keep their rowids, and then the restored rows.
-    fn insert_rows(&self) -> Result<()> {
-        let ledger = &self.mistake.ledger;
-        for (action, table) in [(Action::Update, self.current), (Action::Insert, &self.table.original)] {
-            let sql = table.insertion((1..=table.columns.len()).map(|number| format!("?{number}")).collect());
-            ledger.each(self.table.number, &[action], |change| match (&change.obstacle, action) {
-                (Some(_), _) => Ok(()),
-                (None, Action::Update) => self.insert(table, &sql, &change, &ledger.merged(change.id)?),
-                (None, _) => self.insert(table, &sql, &change, &change.before),
-            })?;
-        }
-        Ok(())
+    /// Turns the row `now` into `row`. Returns false if that violates a constraint.
+    fn update(&self, key: &[StoredValue], now: &[StoredValue], row: &[StoredValue]) -> Result<bool> {
+        let changed = Vec::from_iter((0..row.len()).filter(|at| now[*at] != row[*at]));
+        let assignment = |at: &usize| format!("{} = ?", identifier(&self.current.columns[*at]));
+        let sql = format!(
+            "UPDATE OR ABORT {} SET {} WHERE {}",
+            self.current.quoted(),
+            Vec::from_iter(changed.iter().map(assignment)).join(", "),
+            self.current.condition(|_| "?".into())
+        );
+        Ok(changed.is_empty() || self.attempt(&sql, changed.iter().map(|at| &row[*at]).chain(key))?.is_none())
     }
 
-    fn insert(&self, table: &Table, sql: &str, change: &RowChange, row: &[StoredValue]) -> Result<()> {
-        match self.db.prepare_cached(sql)?.execute(params_from_iter(row)) {
-            Ok(_) if table.is_keyless => {
-                self.run_for_key(&self.after_insertion, &[StoredValue::Integer(self.db.last_insert_rowid())])
+    /// Runs phase 3.
+    pub fn insert_rows(&mut self) -> Result<()> {
+        let RevertContext { db, mistake, .. } = self.context;
+        let AffectedTable { number, original, .. } = self.table;
+        let is_taken =
+            format!("SELECT 1 FROM {} WHERE {} = ?", original.quoted(), identifier(&original.columns[0]));
+        let [for_updated, for_deleted] =
+            [self.current, original].map(|table| table.insertion(&parameters(table.columns.len())));
+        let mut insert = |change: &RowChange, row: &[StoredValue], sql: &str| {
+            if original.has_implicit_rowid() && db.prepare_cached(&is_taken)?.exists([&row[0]])? {
+                let detour = Detour { id: change.id, row: row.into(), is_displaced: true };
+                return mistake.ledger.set_detour(*number, &detour);
             }
-            Ok(_) => self.run_for_key(&self.after_insertion, &table.key_of(row)),
-            Err(error) if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => {
-                let text = format!("it no longer fits into the table: {error}");
-                self.mistake.ledger.set_obstacle(change.id, &Obstacle { text, is_reverted: false })
+            self.insert(change, sql, row.into()).map(drop)
+        };
+        mistake
+            .ledger
+            .each_detour(*number, false, |change, detour| insert(&change, &detour.row, &for_updated))?;
+        mistake.ledger.each(*number, &[Action::Insert], |change| match change.obstacle {
+            Some(_) => Ok(()),
+            None => insert(&change, &change.before, &for_deleted),
+        })
+    }
+
+    /// Runs phase 4. `user` is an object of the schema that may use any of the rowids.
+    pub fn insert_displaced_rows(&mut self, user: Option<&str>, references: &RowidReferences) -> Result<()> {
+        let AffectedTable { number, original, .. } = self.table;
+        self.context.mistake.ledger.each_detour(*number, true, |change, Detour { mut row, .. }| {
+            let StoredValue::Integer(rowid) = std::mem::replace(&mut row[0], StoredValue::Null) else {
+                unreachable!("a rowid is an integer");
+            };
+            if let Some(user) = user.or(references.to(rowid)) {
+                return self.refuse(
+                    &change,
+                    format!("another row has its rowid {rowid}, to which {user} may refer"),
+                );
             }
-            Err(error) => Err(error.into()),
+            let table = if change.action == Action::Update { self.current } else { original };
+            if self.insert(&change, &table.insertion(&parameters(row.len())), row)? {
+                self.displaced += 1;
+            }
+            Ok(())
+        })
+    }
+
+    /// Inserts `row`, and returns whether it fits into the table.
+    fn insert(&mut self, change: &RowChange, sql: &str, mut row: Vec<StoredValue>) -> Result<bool> {
+        if let Some(violation) = self.attempt(sql, row.iter())? {
+            self.refuse(change, format!("it no longer fits into the table: {violation}"))?;
+            return Ok(false);
         }
+        if self.current.has_implicit_rowid() && row[0] == StoredValue::Null {
+            row[0] = StoredValue::Integer(self.context.db.last_insert_rowid());
+        }
+        self.confirm(change, &row)?;
+        Ok(true)
+    }
+
+    /// Checks that the table now has `row`, which may lack columns that were added after the mistake.
+    fn confirm(&mut self, change: &RowChange, row: &[StoredValue]) -> Result<()> {
+        let RevertContext { db, earlier, newest, .. } = self.context;
+        let key = self.current.key_of(row);
+        if !self.current.find(db, &key)?.is_some_and(|stored| stored.starts_with(row)) {
+            return self.refuse(change, "the table would not store it as it was".into());
+        }
+        if self.doubt.is_none() {
+            let former_key = self.table.original.key_of(&change.before);
+            let mut known = Vec::from_iter(earlier.iter().map(|state| (state, &former_key[..])));
+            known.extend((change.action == Action::Update).then_some((*newest, &change.key[..])));
+            self.doubt = self.computations.check_row(db, &key, &known)?;
+        }
+        self.run_for_key(&self.after_insertion, &key)
     }
 }

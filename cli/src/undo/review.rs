@@ -3,9 +3,9 @@
 //!
 //! A [`Review`] ignores the history until shortly before the mistake. From there on it keeps a snapshot of
 //! the state before the current step, and an index of the b-trees, which together give the rows that each
-//! step has changed. The snapshot before the mistake's first commit is kept until the end.
+//! step has changed. The snapshot before each range of the mistake is kept until the end.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::ops::{ControlFlow, RangeInclusive};
 use std::rc::Rc;
 
@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::history::{Observer, RestoreAdvice};
 use super::pages::{Layer, Mirror, PageConnection, Pages, Step, StepKind, TreeIndex};
 use super::rows::foreign_keys::ForeignKey;
-use super::rows::{Action, Catalog, Mistake, StateDifference, StateOfMistake, Table, TableRole};
+use super::rows::{Action, Catalog, KeptState, Mistake, StateDifference, Table};
 use super::value::encode;
 use crate::backup::time::utc;
 use crate::error::Reword;
@@ -59,6 +59,8 @@ pub struct RowCounts {
 /// The state before the current step, and what is needed to compare it with the mirror.
 struct StepTracker {
     previous: Rc<Layer>,
+    /// Whether `previous` must keep its state, because it has become a state before or after the mistake.
+    is_shared: bool,
     old_db: PageConnection,
     new_db: PageConnection,
     catalog: Rc<Catalog>,
@@ -80,6 +82,7 @@ impl StepTracker {
         let old_db = PageConnection::reader(previous.clone())?;
         Ok(StepTracker {
             previous,
+            is_shared: false,
             old_db,
             new_db,
             roots: catalog.roots.clone(),
@@ -89,8 +92,8 @@ impl StepTracker {
         })
     }
 
-    fn state_before_step(&self) -> StateOfMistake {
-        StateOfMistake { pages: self.previous.clone(), catalog: self.catalog.clone() }
+    fn state_before_step(&self) -> KeptState {
+        KeptState { pages: self.previous.clone(), catalog: self.catalog.clone() }
     }
 
     /// Stops following tables other than `wanted`.
@@ -98,9 +101,9 @@ impl StepTracker {
         self.roots.retain(|name, _| wanted.contains(self.catalog.owner(name)));
     }
 
-    /// Prepares for the next step. `is_shared` says that the snapshot must keep its state, because it has
-    /// become the state before the mistake.
-    fn finish_step(&mut self, mirror: &mut Mirror, step: &Step, is_shared: bool) -> Result<()> {
+    /// Prepares for the next step.
+    fn finish_step(&mut self, mirror: &mut Mirror, step: &Step) -> Result<()> {
+        let is_shared = std::mem::take(&mut self.is_shared);
         if is_shared {
             self.previous = mirror.snapshot()?;
         } else {
@@ -113,109 +116,140 @@ impl StepTracker {
     }
 }
 
-/// The position of a [`Review`] relative to the mistake.
-enum Phase {
-    Before,
-    /// The state before the mistake, with its b-trees.
-    Inside(StateOfMistake, TreeIndex),
-    After(Box<Mistake>),
+/// The range of the mistake that the replay has entered and not left yet.
+struct OpenRange {
+    before: KeptState,
+    /// The b-trees of `before`.
+    trees: TreeIndex,
+    /// The position of its first commit in [`Review::commits`].
+    first: usize,
 }
 
-/// The observer that examines the commits with the indexes in a range, and their surroundings.
+/// The observer that examines the commits with the indexes in some ranges, and their surroundings.
 pub struct Review {
-    range: RangeInclusive<u64>,
+    /// The ranges that have not ended yet, in ascending order.
+    ranges: VecDeque<RangeInclusive<u64>>,
+    first_index: u64,
     tracker: Option<StepTracker>,
-    phase: Phase,
+    open_range: Option<OpenRange>,
+    /// What the ranges that have ended have changed.
+    mistake: Option<Mistake>,
     /// The commits of the mistake.
     pub commits: Vec<CommitSummary>,
+    /// The first and the last commit of each range that has ended.
+    pub spans: Vec<RangeInclusive<u64>>,
     /// The commits near the mistake. Once the mistake is known, only those that have changed related tables.
     pub neighbours: Vec<CommitSummary>,
     /// While neighbours are wanted, the tables that are related to the mistake. After that, the mistake's own
-    /// tables, and no others are followed.
+    /// tables, and after the last range no others are followed.
     followed: BTreeSet<String>,
     wants_neighbours: bool,
-    /// The index of the last commit before the range.
-    last_before: Option<u64>,
+    /// The index of the last commit.
+    last_commit: Option<u64>,
     advice: RestoreAdvice,
 }
 
 impl Review {
-    /// Prepares the review of `range`, for a replay that begins with `mirror`.
-    pub fn new(range: RangeInclusive<u64>, mirror: &Mirror, advice: RestoreAdvice) -> Result<Review> {
-        if *range.start() <= mirror.index {
+    /// Prepares the review for a replay that begins with `mirror`. `ranges` must not be empty, must ascend,
+    /// and must not overlap.
+    pub fn new(ranges: &[RangeInclusive<u64>], mirror: &Mirror, advice: RestoreAdvice) -> Result<Review> {
+        let first_index = *ranges[0].start();
+        if first_index <= mirror.index {
             bail!(
-                "the backup has no state before index {}, because it begins with index {} at {} UTC. \
-                 `backup list` shows what it covers",
-                range.start(),
+                "the backup has no state before index {first_index}, because it begins with index {} at {} \
+                 UTC. `backup list` shows what it covers",
                 mirror.index,
                 utc(mirror.time_ms)
             );
         }
         Ok(Review {
-            range,
+            ranges: ranges.iter().cloned().collect(),
+            first_index,
             tracker: None,
-            phase: Phase::Before,
+            open_range: None,
+            mistake: None,
             commits: Vec::new(),
+            spans: Vec::new(),
             neighbours: Vec::new(),
             followed: BTreeSet::new(),
             wants_neighbours: true,
-            last_before: None,
+            last_commit: None,
             advice,
         })
     }
 
-    /// Returns the mistake. Must not be called before [`Review::end_range`] has succeeded.
+    /// Returns the mistake. Must not be called before [`Review::finish`] has succeeded.
     pub fn mistake(&self) -> &Mistake {
-        let Phase::After(mistake) = &self.phase else { unreachable!("the range has not ended") };
-        mistake
+        self.mistake.as_ref().expect("the ranges have ended")
     }
 
     /// Returns the advice for a mistake that cannot be reverted.
     pub fn alternative(&self) -> String {
-        self.advice.before(self.commits.first().map_or(*self.range.start(), |commit| commit.index))
+        self.advice.before(self.commits.first().map_or(self.first_index, |commit| commit.index))
     }
 
-    /// Records the mistake, if that has not happened yet. `next` is the index of the step that has just been
-    /// applied, if the history has not ended.
-    pub fn end_range(&mut self, next: Option<u64>) -> Result<()> {
-        let (before, trees) = match std::mem::replace(&mut self.phase, Phase::Before) {
-            Phase::Inside(before, trees) => (before, trees),
-            Phase::Before => return Err(self.no_commit(next)),
-            after => {
-                self.phase = after;
-                return Ok(());
-            }
+    /// Ends all ranges, because the replay has reached the present.
+    pub fn finish(&mut self) -> Result<()> {
+        while !self.ranges.is_empty() {
+            self.end_range(None)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the first range to the mistake. `next` is the index of the commit that has just been applied.
+    fn end_range(&mut self, next: Option<u64>) -> Result<()> {
+        let range = self.ranges.pop_front().expect("a range has not ended");
+        let Some(OpenRange { before, trees, first }) = self.open_range.take() else {
+            return Err(self.no_commit(range, next));
         };
         let _progress = ProgressLine::if_slow("comparing the states");
-        let tracker = self.tracker.as_ref().expect("the mistake's commits were tracked");
-        let changes_schema = self.commits.iter().any(|commit| commit.changes_schema);
-        let mistake = Mistake::between(before, &tracker.state_before_step(), trees, changes_schema)
-            .reword(|problem| format!("the mistake cannot be reverted: {problem}. {}", self.alternative()))?;
-        if mistake.is_empty() {
+        let alternative = self.alternative();
+        let tracker = self.tracker.as_mut().expect("the mistake's commits were tracked");
+        let commits = &self.commits[first..];
+        self.spans.push(commits[0].index..=commits[commits.len() - 1].index);
+        let changes_schema = commits.iter().any(|commit| commit.changes_schema);
+        let part = Mistake::between(before, &tracker.state_before_step(), trees, changes_schema)
+            .reword(|problem| format!("the mistake cannot be reverted: {problem}. {alternative}"))?;
+        tracker.is_shared |= part.parts[0].after.is_some();
+        let mistake = match &mut self.mistake {
+            Some(mistake) => {
+                mistake.join(part, changes_schema).reword(|problem| {
+                    format!(
+                        "the commits cannot be reverted together, because {problem}. Undo them one by one, \
+                         the newest first"
+                    )
+                })?;
+                mistake
+            }
+            none => none.insert(part),
+        };
+        if self.ranges.is_empty() && mistake.is_empty() {
             bail!(
                 "there is nothing to revert, because no row has changed. To find the right commit, use \
                  --was-true"
             );
         }
-        self.followed = related_tables(&mistake)?;
-        let first_ms = self.commits[0].time_ms;
-        let followed = &self.followed;
-        self.neighbours.retain(|commit| {
-            commit.time_ms + NEIGHBOUR_DISTANCE_MS >= first_ms && commit.changes_any(followed)
-        });
-        self.neighbours.drain(..self.neighbours.len().saturating_sub(NEIGHBOURS_MAX));
-        self.phase = Phase::After(Box::new(mistake));
+        self.followed = related_tables(mistake)?;
+        self.wants_neighbours = true;
+        if first == 0 {
+            let first_ms = commits[0].time_ms;
+            let followed = &self.followed;
+            self.neighbours.retain(|commit| {
+                commit.time_ms + NEIGHBOUR_DISTANCE_MS >= first_ms && commit.changes_any(followed)
+            });
+            self.neighbours.drain(..self.neighbours.len().saturating_sub(NEIGHBOURS_MAX));
+        }
         Ok(())
     }
 
-    fn no_commit(&self, next: Option<u64>) -> anyhow::Error {
-        let (first, last) = self.range.clone().into_inner();
+    fn no_commit(&self, range: RangeInclusive<u64>, next: Option<u64>) -> anyhow::Error {
+        let (first, last) = range.into_inner();
         let place = if first == last {
             format!("with index {first}")
         } else {
             format!("from index {first} to {last}")
         };
-        let nearest = match (self.last_before, next) {
+        let nearest = match (self.last_commit, next) {
             (Some(earlier), Some(later)) => format!("The nearest commits are {earlier} and {later}"),
             (None, Some(later)) => format!("The next commit is {later}"),
             (Some(earlier), None) => format!("The last commit is {earlier}"),
@@ -226,12 +260,15 @@ impl Review {
 
     /// Fails if `step` makes an undo impossible.
     fn check_step(&self, step: &Step) -> Result<()> {
-        let overlaps = step.previous_index < *self.range.end() && step.index >= *self.range.start();
+        let overlaps = self
+            .ranges
+            .iter()
+            .any(|range| step.previous_index < *range.end() && step.index >= *range.start());
         match step.kind {
-            StepKind::Deletion if step.index >= *self.range.start() => bail!(
+            StepKind::Deletion if step.index >= self.first_index => bail!(
                 "the database was dropped by index {}, which an undo cannot revert or look past. {}",
                 step.index,
-                self.advice.before((step.previous_index + 1).min(*self.range.start()))
+                self.advice.before((step.previous_index + 1).min(self.first_index))
             ),
             StepKind::Gap if overlaps && !step.pages.is_empty() => bail!(
                 "the commits after index {} and up to {} lie in a gap of the backup. {}",
@@ -243,10 +280,9 @@ impl Review {
         }
     }
 
-    /// After the mistake, stops following other tables once no further commit can be a neighbour.
+    /// After a range, stops describing commits once no further commit can be a neighbour.
     fn check_distance(&mut self, step: &Step) {
-        let (Phase::After(mistake), Some(last), true) =
-            (&self.phase, self.commits.last(), self.wants_neighbours)
+        let (Some(mistake), Some(last), true) = (&self.mistake, self.commits.last(), self.wants_neighbours)
         else {
             return;
         };
@@ -260,7 +296,7 @@ impl Review {
 
 impl Observer for Review {
     fn before_commit(&mut self, mirror: &mut Mirror, index: u64) -> Result<()> {
-        if self.tracker.is_none() && index.saturating_add(LOOKBACK) >= *self.range.start() {
+        if self.tracker.is_none() && index.saturating_add(LOOKBACK) >= self.first_index {
             self.tracker = Some(StepTracker::new(mirror)?);
         }
         Ok(())
@@ -269,16 +305,19 @@ impl Observer for Review {
     fn after_step(&mut self, mirror: &mut Mirror, step: &Step) -> Result<ControlFlow<()>> {
         self.check_step(step)?;
         let is_commit = step.kind == StepKind::Commit;
-        if step.index > *self.range.end() {
+        while self.ranges.front().is_some_and(|range| step.index > *range.end()) {
             self.end_range(is_commit.then_some(step.index))?;
-        } else if is_commit && step.index < *self.range.start() {
-            self.last_before = Some(step.index);
+        }
+        if is_commit {
+            self.last_commit = Some(step.index);
         }
         self.check_distance(step);
         let Some(tracker) = &mut self.tracker else { return Ok(ControlFlow::Continue(())) };
-        let is_first = is_commit && self.range.contains(&step.index) && matches!(self.phase, Phase::Before);
-        if is_first {
-            self.phase = Phase::Inside(tracker.state_before_step(), tracker.trees.clone());
+        let is_in_range = is_commit && self.ranges.front().is_some_and(|range| range.contains(&step.index));
+        if is_in_range && self.open_range.is_none() {
+            let (before, trees) = (tracker.state_before_step(), tracker.trees.clone());
+            self.open_range = Some(OpenRange { before, trees, first: self.commits.len() });
+            tracker.is_shared = true;
         }
         let old_catalog = tracker.catalog.clone();
         if step.changes_schema {
@@ -287,38 +326,37 @@ impl Observer for Review {
             tracker.roots = tracker.catalog.roots.clone();
             tracker.tables.clear();
         }
-        if !self.wants_neighbours {
+        if !self.wants_neighbours && self.ranges.is_empty() {
             tracker.narrow(&self.followed);
         }
         let new = mirror.pages();
         let changes = tracker.trees.advance(&*tracker.previous, &*new, &step.pages, &tracker.roots)?;
-        if !changes.is_empty() || step.changes_schema || matches!(self.phase, Phase::Inside(..)) {
+        if !changes.is_empty() || step.changes_schema || is_in_range {
             let StepTracker { previous, old_db, new_db, catalog, trees, tables, .. } = tracker;
             let _reading = [old_db.unchecked_transaction()?, new_db.unchecked_transaction()?];
             let old: &dyn Pages = &**previous;
             let difference =
                 StateDifference { old, new: &*new, old_db, new_db, catalog, trees, changes: &changes };
-            if is_commit && self.wants_neighbours {
+            if is_in_range || is_commit && self.wants_neighbours {
                 let summary = CommitSummary::of(step, &difference, &old_catalog, tables);
-                match self.phase {
-                    Phase::Before => self.neighbours.push(summary),
-                    Phase::Inside(..) => self.commits.push(summary),
-                    Phase::After(_) if summary.changes_any(&self.followed) => self.neighbours.push(summary),
-                    Phase::After(_) => {}
+                if is_in_range {
+                    self.commits.push(summary);
+                } else if self.mistake.is_none() || summary.changes_any(&self.followed) {
+                    self.neighbours.push(summary);
                 }
             }
-            if let Phase::After(mistake) = &mut self.phase {
+            if let (Some(mistake), None) = (&mut self.mistake, &self.open_range) {
                 mistake.check_later_step(step, &difference)?;
             }
         }
-        tracker.finish_step(mirror, step, is_first)?;
+        tracker.finish_step(mirror, step)?;
         Ok(ControlFlow::Continue(()))
     }
 }
 
 /// Returns the tables of the mistake, and those that are connected with them by a chain of foreign keys.
 fn related_tables(mistake: &Mistake) -> Result<BTreeSet<String>> {
-    let foreign_keys = ForeignKey::all(&*PageConnection::reader(mistake.before.pages.clone())?)?;
+    let foreign_keys = ForeignKey::all(&mistake.before().open()?.db)?;
     let mut related = BTreeSet::from_iter(mistake.tables.iter().map(|table| key(&table.original.name)));
     loop {
         let count = related.len();
@@ -346,7 +384,7 @@ impl CommitSummary {
         let mut summaries = Vec::new();
         for (name, pages) in difference.changed_tables() {
             let Some(object) = catalog.table(name) else { continue };
-            if [TableRole::ExternalIndex, TableRole::ContentlessIndex].contains(&catalog.role(object)) {
+            if catalog.role(object).is_index() {
                 continue;
             }
             let is_countable = !step.changes_schema && pages <= COUNTED_PAGES_MAX;

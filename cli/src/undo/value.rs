@@ -93,6 +93,11 @@ pub fn values_of(row: &rusqlite::Row<'_>) -> rusqlite::Result<StoredRow> {
     (0..row.as_ref().column_count()).map(|column| row.get_ref(column).map(StoredValue::from)).collect()
 }
 
+/// Returns `count` parameters for a statement.
+pub fn parameters(count: usize) -> Vec<String> {
+    (1..=count).map(|number| format!("?{number}")).collect()
+}
+
 /// Encodes each value as a type byte, a number or a length, and the bytes of a text or blob. The encodings of
 /// positive integers sort like the integers.
 pub fn encode(values: &[StoredValue]) -> Vec<u8> {

@@ -2,10 +2,13 @@
 
 import json
 import os
+import re
 import subprocess
 import threading
 import time
 from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import pairwise
 
 import pytest
 
@@ -195,6 +198,46 @@ CONFLICTS = {
         "ALTER TABLE person RENAME note TO remark",
         "changed a column",
     ),
+    "a changed key, and then a deletion": (
+        "UPDATE bill SET id = id + 10",
+        "DELETE FROM bill WHERE id = 12",
+        "bill (id = 12): commit {first} has deleted it, or changed its key",
+    ),
+    "a wrong row that got another key": (
+        "INSERT INTO bill VALUES (7, 1)",
+        "UPDATE bill SET id = 8 WHERE id = 7",
+        "or changed its key",
+    ),
+    "shifted keys, and then an edit": (
+        "PRAGMA foreign_keys = OFF; UPDATE project SET id = id - 1",
+        "ALTER TABLE project ADD COLUMN budget; UPDATE project SET budget = 1 WHERE id = 1",
+        "project (id = 1): commit",
+    ),
+    "a name that now means another parent": (
+        "DELETE FROM ticket",
+        "UPDATE project SET name = 'past' WHERE id = 1; INSERT INTO project VALUES (3, 'trip')",
+        "project (id = 1): commit {first} has changed the value by which",
+    ),
+    "a rotated table": (
+        "DELETE FROM log WHERE rowid = 1",
+        "BEGIN; ALTER TABLE log RENAME TO old_log; CREATE TABLE log (deed); COMMIT",
+        "log: commit {first} has probably replaced it",
+    ),
+    "a table that was dropped and created again": (
+        "DELETE FROM bill",
+        "BEGIN; DROP TABLE bill; CREATE TABLE bill (id INTEGER PRIMARY KEY AUTOINCREMENT, payer); COMMIT",
+        "bill: commit {first} has probably replaced it",
+    ),
+    "a renamed column whose name is used again": (
+        "DELETE FROM person WHERE id = 3",
+        "BEGIN; ALTER TABLE person RENAME note TO remark; ALTER TABLE person ADD COLUMN note; COMMIT",
+        "changed a column",
+    ),
+    "a column that was dropped and added again": (
+        "DELETE FROM person WHERE id = 3",
+        "UPDATE person SET note = id; BEGIN; ALTER TABLE person DROP note; ALTER TABLE person ADD note; COMMIT",
+        "has probably replaced it, or a column",
+    ),
     "a table of the same name": (
         "DROP TABLE bill",
         "CREATE TABLE bill (other)",
@@ -220,12 +263,272 @@ def test_conflicts_and_other_changes_of_the_schema_change_nothing(serve, dqlite,
     cluster = serve(1)
     for name, (mistake, later, reason) in CONFLICTS.items():
         shop = Shop(cluster, dqlite)
+        if "ticket" in mistake:
+            shop.commit(
+                "CREATE TABLE ticket (project REFERENCES project (name)); INSERT INTO ticket VALUES ('trip')"
+            )
         index = shop.commit(mistake)
         shop.commit(later)
         assert reason.format(first=index + 1, before=index - 1) in shop.refusal("--index", index), name
         dqlite("database", "drop", *shop.servers, "shop", "--yes")
     shop = Shop(cluster, dqlite)
     assert "was dropped" in shop.refusal("--index", index)
+
+
+def test_a_migration_that_replaces_nothing_is_no_conflict_but_is_named(shop):
+    shop.commit("UPDATE person SET note = id; INSERT INTO person (id) VALUES (4), (5), (6)")
+    mistake = shop.commit(
+        "BEGIN; DELETE FROM person WHERE id = 4; UPDATE person SET project = 2 WHERE id = 1; END"
+    )
+    edit = shop.commit("UPDATE person SET note = 'edited' WHERE id = 1")
+    shop.commit("UPDATE person SET note = 'unrelated' WHERE id = 2")
+    migration = shop.commit(
+        "BEGIN; ALTER TABLE person ADD age; CREATE INDEX by_age ON person (age); ALTER TABLE project ADD budget; END"
+    )
+    backfill = shop.commit("UPDATE person SET age = 30 WHERE id > 1")
+    plan = json.loads(shop.undo("--index", mistake, "--dry-run", "--json"))
+    assert [(commit["index"], commit["effect"]) for commit in plan["later_commits"]] == [
+        (edit, "changes_affected_rows"),
+        (migration, "adds_column"),
+        (backfill, "changes_most_rows"),
+    ]
+    assert "person: changed most rows" in shop.undo("--index", mistake, "--yes")
+    assert shop.rows("SELECT * FROM person WHERE id IN (1, 4)") == [
+        (1, 1, "edited", None),
+        (4, None, None, None),
+    ]
+
+
+# Each mistake is an obstacle for those before it.
+CHAINS = [
+    [
+        "DELETE FROM bill WHERE payer = 3",
+        "DELETE FROM person WHERE id = 3",
+        "DELETE FROM project WHERE id = 2",
+    ],
+    [
+        "UPDATE person SET note = 1",
+        "UPDATE person SET note = 2, project = 1",
+        "DELETE FROM person WHERE id = 2",
+    ],
+    ["INSERT INTO person VALUES (7, 1, 1)", "UPDATE person SET note = 2", "DELETE FROM person WHERE id = 7"],
+    ["DELETE FROM project WHERE id = 2", "INSERT INTO project VALUES (2, 'new')"],
+    ["DELETE FROM log WHERE deed = 'created'", "INSERT INTO log VALUES ('created')"],
+    ["UPDATE bill SET payer = 1", "DROP TABLE bill"],
+]
+
+
+@pytest.mark.parametrize("is_one_by_one", [False, True])
+def test_several_commits_are_undone_and_those_between_them_stay(shop, is_one_by_one):
+    def content():
+        return sorted(line for line in shop.dump().splitlines() if "other" not in line)
+
+    shop.commit("CREATE TABLE other (n)")
+    expected = content()
+    for chain in CHAINS:
+        shop.commit("DELETE FROM other")
+        indexes = []
+        for mistake in chain:
+            indexes.insert(0, str(shop.commit(mistake)))
+            shop.commit("INSERT INTO other VALUES (1)")
+        shop.refusal("--index", indexes[-1])
+        for index in indexes if is_one_by_one else [",".join(indexes)]:
+            shop.undo("--index", index, "--yes")
+        assert (content(), shop.rows("SELECT count(*) FROM other")) == (expected, [(len(chain),)]), chain
+
+
+def test_a_commit_between_two_mistakes_is_checked_like_a_later_one(shop):
+    first = shop.commit("UPDATE person SET project = 2")
+    shop.commit("UPDATE person SET note = 'kept' WHERE id = 1")
+    second = shop.commit("DELETE FROM person WHERE id = 1")
+    output = shop.undo("--index", first, "--index", f"{second},{second}", "--yes")
+    assert f"Reverted commits {first}, {second} of shop" in output
+    assert shop.rows("SELECT * FROM person") == [(1, 1, "kept"), (2, 1, None), (3, 2, None)]
+    first = shop.commit("UPDATE person SET note = 'wrong'")
+    between = shop.commit("UPDATE person SET note = 'meant' WHERE id = 1")
+    second = shop.commit("DELETE FROM person WHERE id = 1")
+    assert f"commit {between} has set note" in shop.refusal("--index", f"{first},{second}")
+
+
+def test_only_a_row_whose_rowid_is_taken_gets_another_and_only_if_nothing_refers_to_it(shop):
+    shop.commit("CREATE TABLE tag (name TEXT PRIMARY KEY); INSERT INTO tag VALUES ('a'), ('b'), ('c'), ('d')")
+    mistake = shop.commit("DELETE FROM tag WHERE name > 'a'")
+    shop.commit("INSERT INTO tag VALUES ('e')")
+    assert "The rowid changes for 1 row of tag" in shop.undo("--index", mistake, "--yes")
+    assert shop.rows("SELECT rowid, name FROM tag ORDER BY 1") == list(enumerate("aecdb", start=1))
+
+    shop.commit("CREATE TABLE label (tag_id); INSERT INTO label SELECT rowid FROM tag")
+    mistake = shop.commit("DELETE FROM tag WHERE name = 'b'")
+    shop.commit("INSERT INTO tag VALUES ('f')")
+    assert "its rowid 5, to which label.tag_id may refer" in shop.refusal("--index", mistake)
+
+
+# Makes SQLite claim to be another release, in which abs(7) is 8.
+OTHER_SQLITE = """
+#include <sqlite3.h>
+static void off_by_one(sqlite3_context *context, int count, sqlite3_value **values) {
+    sqlite3_result_int(context, sqlite3_value_int(values[count - 1]) + (sqlite3_value_int(values[0]) == 7));
+}
+static int override(sqlite3 *db) {
+    int flags = SQLITE_UTF8 | SQLITE_DETERMINISTIC | SQLITE_INNOCUOUS;
+    return sqlite3_create_function(db, "abs", 1, flags, 0, off_by_one, 0, 0);
+}
+__attribute__((constructor)) static void load(void) { sqlite3_auto_extension((void (*)(void))override); }
+int sqlite3_libversion_number(void) { return 3999000; }
+"""
+
+
+def test_values_that_another_sqlite_computes_differently_are_refused(shop, run, work, monkeypatch):
+    (work / "other.c").write_text(OTHER_SQLITE)
+    run("cc", "-shared", "-fPIC", "-o", work / "other.so", work / "other.c", "-lsqlite3")
+    schemas = {
+        "stored": "CREATE TABLE stored (a, b, c, g AS (abs(a + b)) STORED)",
+        "virtual": "CREATE TABLE virtual (a, b, c, g AS (abs(a + b))); CREATE INDEX i ON virtual (g)",
+        "partial": "CREATE TABLE partial (a, b, c); CREATE INDEX j ON partial (b) WHERE abs(a + b) = 7",
+    }
+    for name, schema in schemas.items():
+        shop.commit(f"{schema}; INSERT INTO {name} (a, b) VALUES (1, 0)")
+        harmless = shop.commit(f"UPDATE {name} SET a = 2")
+        shop.commit(f"UPDATE {name} SET c = 1")
+        with monkeypatch.context() as other_machine:
+            other_machine.setenv("LD_PRELOAD", str(work / "other.so"))
+            shop.undo("--index", harmless, "--yes")
+            mixed = shop.commit(f"UPDATE {name} SET a = 2")
+            shop.commit(f"UPDATE {name} SET b = 6")
+            assert "cannot be checked" in shop.refusal("--index", mixed), name
+            shop.commit(f"UPDATE {name} SET a = 1")
+            deletion = shop.commit(f"DELETE FROM {name}")
+            assert "Run it on a machine with SQLite 3." in shop.refusal("--index", deletion), name
+        shop.undo("--index", deletion, "--yes")
+        assert shop.rows(f"SELECT a, b, c FROM {name}") == [(1, 6, 1)]
+    assert shop.rows("PRAGMA integrity_check") == [("ok",)]
+
+
+def test_an_sqlite_that_cannot_read_the_schema_is_named(shop, run, work, monkeypatch):
+    narrow = OTHER_SQLITE.replace("int flags", "sqlite3_limit(db, SQLITE_LIMIT_COLUMN, 30); int flags")
+    (work / "old.c").write_text(narrow)
+    run("cc", "-shared", "-fPIC", "-o", work / "old.so", work / "old.c", "-lsqlite3")
+    shop.commit(f"CREATE TABLE wide ({', '.join(f'c{number}' for number in range(40))})")
+    mistake = shop.commit("DELETE FROM bill")
+    monkeypatch.setenv("LD_PRELOAD", str(work / "old.so"))
+    assert "If that is too old for the schema" in shop.refusal("--index", mistake)
+
+
+def test_an_index_of_a_view_does_not_get_outdated_texts_back(shop):
+    shop.commit("""CREATE VIEW named AS SELECT person.id, name FROM person JOIN project ON project = project.id;
+        CREATE VIRTUAL TABLE search USING fts5 (name, content = named, content_rowid = id);
+        INSERT INTO search (search) VALUES ('rebuild')""")
+    deletion = "BEGIN; DELETE FROM search WHERE rowid = 3; DELETE FROM person WHERE id = 3; END"
+    shop.undo("--index", shop.commit(deletion), "--yes")
+    assert shop.rows("SELECT rowid FROM search ('flat')") == [(3,)]
+    mistake = shop.commit(deletion)
+    shop.commit("UPDATE project SET name = 'house' WHERE id = 2")
+    assert "search: the index could be wrong" in shop.refusal("--index", mistake)
+
+
+NOTES = """
+    CREATE TABLE note (id INTEGER PRIMARY KEY, body);
+    INSERT INTO note VALUES (1, 'ash'), (2, 'ash ash'), (3, 'elm ash'), (4, 'secret ash');
+    CREATE VIRTUAL TABLE search USING fts5 (body, content = note, content_rowid = id);
+    INSERT INTO search (rowid, body) SELECT * FROM note WHERE id < 4;
+    INSERT INTO search (search, rank) VALUES ('rank', 'bm25(3)');
+    CREATE VIRTUAL TABLE own USING fts5 (body); INSERT INTO own SELECT body FROM note;
+    INSERT INTO own (own, rank) VALUES ('rank', 'bm25(0.5)')"""
+
+
+def test_an_index_without_triggers_gets_its_earlier_storage_or_is_a_conflict(shop):
+    def hits():
+        return [
+            shop.rows(f"SELECT rowid, rank FROM {index} ('ash') ORDER BY rank") for index in ("search", "own")
+        ]
+
+    shop.commit(NOTES)
+    expected = hits()
+    deletion = "BEGIN; DELETE FROM search WHERE rowid = 1; DELETE FROM note WHERE id = 1; END"
+    for mistake in deletion, "BEGIN; DROP TABLE search; DROP TABLE own; END":
+        index = shop.commit(mistake)
+        shop.commit("VACUUM")
+        assert "CONFLICT; -- Not about one statement: search" in shop.undo("--index", index, "--print-sql")
+        shop.undo("--index", index, "--yes")
+        assert hits() == expected, mistake
+    assert "a setting" in shop.refusal(
+        "--index", shop.commit("INSERT INTO own (own, rank) VALUES ('rank', 'bm25()')")
+    )
+    for mistake, later, reason in [
+        (deletion, "INSERT INTO search (rowid, body) VALUES (4, 'secret ash')", "no trigger maintains it"),
+        (
+            "DELETE FROM note WHERE id = 2",
+            "INSERT INTO search (search) VALUES ('rebuild')",
+            "have indexed the rows",
+        ),
+        ("DROP TABLE search", "INSERT INTO note VALUES (9, 'fir')", "its table has changed since"),
+        ("DELETE FROM note", "CREATE VIRTUAL TABLE young USING fts4 (content=note)", "young: later commits"),
+    ]:
+        index = shop.commit(mistake)
+        shop.commit(later)
+        assert reason in shop.refusal("--index", index), mistake
+
+
+@pytest.mark.parametrize("module", ["fts4 (body, content=note)", "fts5 (body, content=note)"])
+def test_triggers_update_an_index_only_if_they_revert_the_mistake(shop, module):
+    add = "INSERT INTO search (rowid, body) SELECT new.id, new.body WHERE new.body NOT IN banned"
+    remove = "DELETE FROM search WHERE rowid = old.id"
+    shop.commit(f"""CREATE TABLE note (id INTEGER PRIMARY KEY, body); CREATE TABLE banned (body);
+        CREATE VIRTUAL TABLE search USING {module};
+        CREATE TRIGGER added AFTER INSERT ON note BEGIN {add}; END;
+        CREATE TRIGGER removed BEFORE DELETE ON note BEGIN {remove}; END;
+        CREATE TRIGGER changing BEFORE UPDATE ON note BEGIN {remove}; END;
+        CREATE TRIGGER changed AFTER UPDATE ON note BEGIN {add}; END;
+        INSERT INTO note VALUES (1, 'ash'), (2, 'elm ash')""")
+    mistake = shop.commit("BEGIN; DELETE FROM note WHERE id = 1; UPDATE note SET body = 'oak'; END")
+    shop.commit("INSERT INTO note VALUES (3, 'ash'); INSERT INTO banned VALUES ('ash')")
+    assert "search: the index could be wrong" in shop.refusal("--index", mistake)
+    shop.commit("DELETE FROM banned")
+    assert "updated by its triggers" in shop.undo("--index", mistake, "--yes")
+    assert shop.rows("SELECT rowid FROM search WHERE search MATCH 'ash'") == [(1,), (2,), (3,)]
+
+
+def test_the_script_marks_each_conflict_truthfully_and_leaves_no_orphan(shop, work):
+    def run(script, code):
+        (work / "undo.sql").write_text(script)
+        return shop.dqlite(*shop.servers, "shop", ".read undo.sql", code=code)
+
+    shop.commit("PRAGMA foreign_keys = OFF; INSERT INTO bill VALUES (4, 99)")
+    mistake = shop.commit("DELETE FROM bill")
+    shop.commit("DELETE FROM person WHERE id = 3; INSERT INTO bill VALUES (1, 2)")
+    lines = shop.undo("--index", mistake, "--print-sql").splitlines()[:-1]
+    marked = [(line, below) for line, below in pairwise(lines) if line.startswith("CONFLICT")]
+    assert [("Not about one statement" in line, below[-8:]) for line, below in marked] == [
+        (True, ""),
+        (False, " (1, 1);"),
+    ]
+    script = "\n".join(line for line in lines if not line.startswith("CONFLICT")).replace(
+        "(1, 1);", "(5, 1);"
+    )
+    before = shop.dump()
+    assert "a row of bill would refer to a missing row of person" in run(script, code=1)
+    assert shop.dump() == before
+    run(script.replace("(3, 3);", "(3, NULL);"), code=0)
+    assert shop.rows("SELECT * FROM bill") == [(1, 2), (2, 2), (3, None), (4, 99), (5, 1)]
+
+
+def test_the_script_loses_no_row_if_a_conflicting_statement_is_removed(shop, work):
+    mistake = shop.commit("UPDATE project SET name = name || '?'")
+    shop.commit("INSERT INTO project VALUES (3, 'trip')")
+    script = shop.undo("--index", mistake, "--print-sql").partition("The script has")[0]
+    (work / "undo.sql").write_text(re.sub(r"(?m)^CONFLICT.*\n.*\n", "", script))
+    shop.dqlite(*shop.servers, "shop", ".read undo.sql")
+    assert shop.rows("SELECT * FROM project ORDER BY id") == [(1, "trip?"), (2, "flat"), (3, "trip")]
+
+
+def test_the_script_swaps_unique_values(shop, work):
+    swap = (
+        "UPDATE project SET name = NULL; UPDATE project SET name = CASE id WHEN 1 THEN 'flat' ELSE 'trip' END"
+    )
+    expected = sorted(shop.dump().splitlines())
+    (work / "undo.sql").write_text(shop.undo("--index", shop.commit(f"BEGIN; {swap}; END"), "--print-sql"))
+    shop.dqlite(*shop.servers, "shop", ".read undo.sql")
+    assert sorted(shop.dump().splitlines()) == expected
 
 
 SPECIAL_SCHEMAS = """
@@ -353,6 +656,16 @@ def test_a_conflict_that_arises_during_the_question_is_found(shop, stage, work):
     os.close(terminal)
     assert command.returncode == 1
     assert shop.rows("SELECT name FROM project ORDER BY id") == [("trip",), ("new",)]
+
+
+@pytest.mark.long
+def test_a_backup_by_the_last_release_serves_for_an_undo(serve, dqlite, last_release):
+    shop = Shop(serve(1), partial(dqlite, program=last_release().program))
+    expected = shop.dump()
+    shop.commit("DELETE FROM project WHERE name = 'trip'")
+    shop.back_up()
+    dqlite("undo", *shop.servers, "shop", "--from-backup=all", "--was-true", TRIP, "--yes")
+    assert shop.dump() == expected
 
 
 def test_no_write_of_a_running_application_is_lost(shop):

@@ -25,6 +25,11 @@ const LARGEST_ROOT: usize = 52;
 const ENCODING: usize = 56;
 const INCREMENTAL_VACUUM: usize = 64;
 const VALID_FOR: usize = 92;
+const SQLITE_VERSION: usize = 96;
+
+/// The amount by which `dqlite undo` raises the change counter. SQLite raises it by at most 1, so a later
+/// undo can tell from the history which commits were undos.
+const UNDO_STEPS: u32 = 1000;
 
 /// The whole of page 1: the database header, followed by the root of the schema table.
 #[derive(Clone, PartialEq, Eq)]
@@ -78,10 +83,26 @@ impl HeaderPage {
         header
     }
 
-    /// Returns a copy of this page for a transaction that a local SQLite has made on a copy of the database.
-    /// `before` is the database's current page 1. The schema cookie stays as the transaction has left it.
-    pub fn committed_after(&self, before: &HeaderPage) -> HeaderPage {
-        self.following(before, 1, self.size()).with(&[(SCHEMA_COOKIE, self.get(SCHEMA_COOKIE))])
+    /// Returns a copy of this page for an undo, which a local SQLite has made on a copy of the database.
+    /// `before` is the database's current page 1. The schema cookie stays as the undo has left it.
+    pub fn undoing(&self, before: &HeaderPage) -> HeaderPage {
+        let kept = [(SCHEMA_COOKIE, self.get(SCHEMA_COOKIE)), (SQLITE_VERSION, before.sqlite_version())];
+        self.following(before, UNDO_STEPS, self.size()).with(&kept)
+    }
+
+    /// Returns whether [`HeaderPage::undoing`] has made this page from `before`.
+    pub fn is_undo_after(&self, before: &HeaderPage) -> bool {
+        self.get(CHANGE_COUNTER).wrapping_sub(before.get(CHANGE_COUNTER)) == UNDO_STEPS
+    }
+
+    /// Returns the number of statements that have changed the schema since `before`. A VACUUM counts as one.
+    pub fn schema_changes_since(&self, before: &HeaderPage) -> u32 {
+        self.get(SCHEMA_COOKIE).wrapping_sub(before.get(SCHEMA_COOKIE))
+    }
+
+    /// Returns the version of the SQLite that has last written this page, such as 3040001 for 3.40.1.
+    pub fn sqlite_version(&self) -> u32 {
+        self.get(SQLITE_VERSION)
     }
 
     /// Returns the page 1 for the commit that replaces a database by this file. `before` is the database's

@@ -15,6 +15,7 @@ use std::rc::{Rc, Weak};
 use super::layer::{Layer, Pages, offset_of};
 use crate::backup::archive::{DatabasePage, DigestChange, PAGE_SIZE, RunningDigest};
 use crate::backup::temporary;
+use crate::import::HeaderPage;
 
 /// Offsets of the schema cookie, `user_version` and `application_id` in the database header.
 const SCHEMA_FIELDS: [usize; 3] = [40, 60, 68];
@@ -31,6 +32,10 @@ pub struct Step {
     pub pages: Vec<u32>,
     /// Whether the schema may have changed. That includes every step that may contain a VACUUM.
     pub changes_schema: bool,
+    /// The number of statements that have changed the schema.
+    pub schema_changes: u32,
+    /// Whether the step is a commit of `dqlite undo`.
+    pub is_undo: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,7 +76,7 @@ pub struct Mirror {
     /// The log index and the time of the current state.
     pub index: u64,
     pub time_ms: u64,
-    schema_fields: [[u8; 4]; 3],
+    header: HeaderPage,
     /// The pages that the unfinished step has written, and their effect on the digest.
     written: Vec<u32>,
     digest_change: DigestChange,
@@ -89,7 +94,7 @@ impl Mirror {
             digest: RunningDigest::default(),
             index: 0,
             time_ms: 0,
-            schema_fields: Default::default(),
+            header: HeaderPage([0; PAGE_SIZE]),
             written: Vec::new(),
             digest_change: DigestChange::default(),
         })
@@ -103,6 +108,11 @@ impl Mirror {
     /// Returns the digest of the current state, or `None` if the database is deleted.
     pub fn digest(&self) -> Option<u64> {
         self.digest.reported()
+    }
+
+    /// Returns the version of the SQLite that has last written the header, which is the application's.
+    pub fn sqlite_version(&self) -> u32 {
+        self.header.sqlite_version()
     }
 
     /// Returns a layer that keeps the current state.
@@ -162,11 +172,15 @@ impl Mirror {
         let size = if kind == StepKind::Deletion { 0 } else { self.digest.size() / PAGE_SIZE as u64 };
         self.file.size.set(size as u32);
         let mut changes_schema = kind != StepKind::Commit;
+        let mut schema_changes = 0;
+        let mut is_undo = false;
         if changes_schema || self.written.contains(&1) {
-            let mut page = [0; PAGE_SIZE];
-            self.file.read(1, &mut page)?;
-            let fields = SCHEMA_FIELDS.map(|offset| [0, 1, 2, 3].map(|byte| page[offset + byte]));
-            changes_schema |= std::mem::replace(&mut self.schema_fields, fields) != fields;
+            let before = self.header.clone();
+            self.file.read(1, &mut self.header.0)?;
+            changes_schema |=
+                SCHEMA_FIELDS.iter().any(|at| self.header.0[*at..][..4] != before.0[*at..][..4]);
+            schema_changes = self.header.schema_changes_since(&before);
+            is_undo = kind == StepKind::Commit && self.header.is_undo_after(&before);
         }
         Ok(Step {
             kind,
@@ -176,6 +190,8 @@ impl Mirror {
             time_ms,
             pages: std::mem::take(&mut self.written),
             changes_schema,
+            schema_changes,
+            is_undo,
         })
     }
 }

@@ -39,6 +39,8 @@ struct PageEntry {
 struct Tree {
     id: u32,
     root: u32,
+    /// The number of its pages, without overflow pages.
+    size: usize,
 }
 
 /// The position of each page in the b-trees of one state. It needs 12 bytes of memory per page.
@@ -55,11 +57,18 @@ pub struct TreeIndex {
 pub struct TreeChange {
     old_pages: Vec<u32>,
     new_pages: Vec<u32>,
+    /// The number of pages that the b-tree had before the step.
+    old_size: usize,
 }
 
 impl TreeChange {
     pub fn page_count(&self) -> usize {
         self.old_pages.len().max(self.new_pages.len())
+    }
+
+    /// Returns whether the step has changed or removed at least half of the pages that the b-tree had.
+    pub fn is_wide(&self) -> bool {
+        2 * self.old_pages.len() >= self.old_size
     }
 }
 
@@ -134,7 +143,6 @@ impl TreeIndex {
             }
             self.last_id += u32::from(former.is_none());
             let id = former.map_or(self.last_id, |tree| tree.id);
-            self.trees.insert(name.clone(), Tree { id, root: *root });
             let suspect = self.suspect();
             let kept = self.kept();
             let new_pages = walk(&TreeReader::new(new)?, *root, |number, parent| {
@@ -157,7 +165,10 @@ impl TreeIndex {
                     !is_kept
                 })?;
             }
-            changes.insert(name.clone(), TreeChange { old_pages, new_pages });
+            let old_size = former.map_or(0, |tree| tree.size);
+            let size = (old_size + new_pages.len()).saturating_sub(old_pages.len());
+            self.trees.insert(name.clone(), Tree { id, root: *root, size });
+            changes.insert(name.clone(), TreeChange { old_pages, new_pages, old_size });
         }
         // A page may have moved from one table to another, so all removals come first.
         for number in removed {

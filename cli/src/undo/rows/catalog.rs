@@ -31,14 +31,26 @@ pub enum TableRole {
     FullText,
     /// An R*Tree. It is reverted row by row.
     RTree,
-    /// A full-text index of another table's rows. It can be rebuilt.
+    /// A full-text index of another table's rows.
     ExternalIndex,
-    /// A full-text index whose texts are unknown. Only triggers can update it.
+    /// A full-text index whose texts are unknown.
     ContentlessIndex,
     /// A virtual table that stores nothing.
     Computed,
     /// A virtual table of another module, or one that this SQLite cannot open.
     Unsupported,
+}
+
+impl TableRole {
+    /// Returns whether this is a full-text index without texts of its own.
+    pub fn is_index(self) -> bool {
+        matches!(self, TableRole::ExternalIndex | TableRole::ContentlessIndex)
+    }
+}
+
+/// Returns the name of a virtual table's module, in lower case.
+pub fn module_of(table: &SchemaObject) -> Option<String> {
+    tokens(&table.sql).into_iter().skip(4).skip_while(|token| token != "using").nth(1)
 }
 
 impl Catalog {
@@ -79,6 +91,17 @@ impl Catalog {
         self.owners.get(name).map_or(name, String::as_str)
     }
 
+    /// Returns the shadow tables of the virtual table `name`, in which it stores its data.
+    pub fn shadow_tables(&self, name: &str) -> impl Iterator<Item = &SchemaObject> {
+        let names = self.virtuals.get(&key(name)).into_iter().flat_map(|table| &table.shadow_tables);
+        names.filter_map(|name| self.table(name))
+    }
+
+    /// Returns whether the schema has an object with exactly this CREATE statement.
+    pub fn has_statement(&self, sql: &str) -> bool {
+        self.objects.iter().any(|object| object.sql == sql)
+    }
+
     pub fn is_shadow_table(&self, name: &str) -> bool {
         self.owners.contains_key(&key(name))
     }
@@ -87,8 +110,7 @@ impl Catalog {
         let Some(Virtual { rows, shadow_tables }) = self.virtuals.get(&key(&table.name)) else {
             return TableRole::Ordinary;
         };
-        let module = tokens(&table.sql).into_iter().skip(4).skip_while(|token| token != "using").nth(1);
-        match (module.as_deref(), rows) {
+        match (module_of(table).as_deref(), rows) {
             (_, VirtualRows::Computed) => TableRole::Computed,
             _ if shadow_tables.is_empty() => TableRole::Unsupported,
             (Some("fts3" | "fts4" | "fts5"), VirtualRows::Own) => TableRole::FullText,

@@ -92,6 +92,10 @@ impl ForeignKey {
         !self.parent_columns.is_empty()
     }
 
+    pub fn parent_names(&self) -> impl Iterator<Item = &str> {
+        self.parent_columns.iter().map(|column| &*column.name)
+    }
+
     /// Returns the condition for the parent row whose key is in the parameters.
     pub fn parent_condition(&self) -> String {
         Vec::from_iter(self.parent_columns.iter().map(|column| format!("{} = ?", identifier(&column.name))))
@@ -151,16 +155,31 @@ impl ForeignKey {
         )
     }
 
-    /// Counts the orphans with each of `keys` in an earlier state. A state without this constraint has none.
-    fn earlier_orphans(&self, db: &Connection, keys: &[Orphans]) -> Result<HashMap<Vec<u8>, u64>> {
+    /// Returns the query for all orphans: a text for each key in the column `key`, and their number in
+    /// `count`.
+    pub fn all_orphans(&self) -> String {
+        let column = |at: usize| format!("c.{}", identifier(&self.child_columns[at]));
+        format!(
+            "SELECT {} AS key, count(*) AS count FROM main.{} c WHERE {} GROUP BY 1",
+            self.list(|at| format!("quote({})", column(at)), " || ',' || "),
+            identifier(&self.child),
+            self.lacks_parent(column)
+        )
+    }
+
+    /// Returns this constraint as another state has it.
+    pub fn in_state(&self, db: &Connection) -> Result<Option<ForeignKey>> {
         let is_same = |other: &ForeignKey| {
             key(&other.parent) == key(&self.parent) && other.child_columns == self.child_columns
         };
+        Ok(ForeignKey::of(db, &self.child)?.into_iter().find(is_same))
+    }
+
+    /// Counts the orphans with each of `keys` in an earlier state, which has an open transaction. A state
+    /// without this constraint has none.
+    fn earlier_orphans(&self, db: &Connection, keys: &[Orphans]) -> Result<HashMap<Vec<u8>, u64>> {
         let mut counts = HashMap::new();
-        let Some(earlier) = ForeignKey::of(db, &self.child)?.into_iter().find(is_same) else {
-            return Ok(counts);
-        };
-        let _transaction = db.unchecked_transaction()?;
+        let Some(earlier) = self.in_state(db)? else { return Ok(counts) };
         earlier.create_value_table(db, "dqlite_undo")?;
         let mut insert = db
             .prepare(&format!("INSERT INTO temp.dqlite_undo VALUES ({})", self.list(|_| "?".into(), ", ")))?;

@@ -75,7 +75,7 @@ impl Ledger {
         )?;
         self.each(number, &EXISTING, |change| {
             if change.obstacle.is_some() {
-                return Ok(());
+                return self.set_final(change.id);
             }
             let sql = "SELECT new.row_id FROM copies old, copies new WHERE old.is_new = 0 AND old.row_id = ? \
                 AND new.is_new = 1 AND new.hash = old.hash AND new.copy = old.copy \
@@ -89,7 +89,8 @@ impl Ledger {
                 }
                 None => {
                     let text = format!("{cause} has changed or deleted it, or a row with the same values");
-                    self.set_obstacle(change.id, &Obstacle { text, is_reverted: false })
+                    self.set_obstacle(change.id, &Obstacle { text, is_reverted: false })?;
+                    self.set_final(change.id)
                 }
             }
         })?;
@@ -106,19 +107,34 @@ impl Ledger {
     }
 
     fn note_additional_copies(&self, number: u32, cause: &str) -> Result<()> {
-        let sql = "SELECT hash FROM copies new WHERE is_new = 1 AND NOT EXISTS \
+        let sql = "SELECT hash, row_id FROM copies new WHERE is_new = 1 AND NOT EXISTS \
             (SELECT 1 FROM copies old WHERE old.is_new = 0 AND old.hash = new.hash AND old.copy = new.copy)";
-        for hash in self.db.prepare(sql)?.query_map([], |row| row.get(0))? {
-            self.note_equal_row(number, hash?, cause)?;
+        for copy in self.db.prepare(sql)?.query_map([], |row| row.try_into())? {
+            let (hash, rowid) = copy?;
+            self.note_equal_row(number, hash, &StoredValue::Integer(rowid), cause)?;
         }
         Ok(())
     }
 
     /// Records that a later step has added a row with this hash. If the mistake has deleted such a row, the
     /// new row may be a repair, and inserting the deleted row could duplicate it.
-    pub(super) fn note_equal_row(&self, number: u32, hash: [u8; 16], cause: &str) -> Result<()> {
+    pub(super) fn note_equal_row(
+        &self,
+        number: u32,
+        hash: [u8; 16],
+        rowid: &StoredValue,
+        cause: &str,
+    ) -> Result<()> {
         let Some(change) = self.find_deleted(number, hash)? else { return Ok(()) };
         let text = format!("{cause} has added a row with the same values");
-        self.set_obstacle(change.id, &Obstacle { text, is_reverted: true })
+        self.set_obstacle(change.id, &Obstacle { text, is_reverted: true })?;
+        self.run("UPDATE change SET twin = ? WHERE id = ?", params![rowid, change.id])
+    }
+
+    /// Reverses [`Ledger::note_equal_row`], because an undo has removed that row.
+    pub(super) fn forget_equal_row(&self, number: u32, hash: [u8; 16], rowid: &StoredValue) -> Result<()> {
+        let sql = "UPDATE change SET obstacle = NULL, is_reverted = NULL, twin = NULL \
+            WHERE tab = ? AND twin = ? AND hash = ?";
+        self.run(sql, params![number, rowid, hash])
     }
 }

@@ -4,25 +4,29 @@
 //! key actions have done, and the undo must not run them again. The only change of the schema that can be
 //! reverted is a dropped table, together with its indexes and triggers.
 
-use std::collections::{BTreeMap, HashSet};
-use std::rc::Rc;
+use std::collections::{BTreeSet, HashSet};
 
 use anyhow::{Result, bail};
 use rusqlite::{Connection, params_from_iter};
 
-use super::catalog::{Catalog, TableRole};
-use super::difference::StateDifference;
+use super::catalog::{Catalog, TableRole, module_of};
+use super::difference::{KeptState, StateDifference};
 use super::foreign_keys::ForeignKey;
+use super::later_work::LaterWork;
 use super::ledger::{Action, Ledger, Obstacle, hash_of};
 use super::table::Table;
 use crate::import::schema::{HEADER, SEQUENCES, SchemaObject, all, key};
-use crate::undo::pages::{Layer, PageConnection, TreeIndex};
+use crate::quoting::identifier;
+use crate::undo::pages::{PageConnection, TreeIndex};
 use crate::undo::value::{StoredRow, StoredValue, values_of};
 
-/// The state before or after the mistake.
-pub struct StateOfMistake {
-    pub pages: Rc<Layer>,
-    pub catalog: Rc<Catalog>,
+/// One range of consecutive commits that belongs to the mistake.
+pub struct MistakePart {
+    pub before: KeptState,
+    /// The state after the part. It is kept only if `full_text_tables` is not empty.
+    pub after: Option<KeptState>,
+    /// The full-text tables and indexes that the part has written to or dropped.
+    pub full_text_tables: BTreeSet<String>,
 }
 
 /// A table with rows in the ledger.
@@ -38,35 +42,67 @@ pub struct AffectedTable {
     /// The number of rows for each [`Action`].
     pub counts: [u64; 4],
     pub obstacle: Option<Obstacle>,
+    /// Whether the obstacle is that a later commit has dropped the table, which an undo may revert.
+    pub is_missing: bool,
+    /// Whether a later commit has changed another column of a row that the undo updates.
+    pub is_edited: bool,
+    /// The columns outside the key by which restored rows refer to this table.
+    pub referenced_columns: Vec<String>,
 }
 
 impl AffectedTable {
+    pub(super) fn new(number: u32, original: Table, is_dropped: bool) -> AffectedTable {
+        AffectedTable {
+            number,
+            current: (!is_dropped).then(|| original.clone()),
+            original,
+            is_dropped,
+            counts: [0; 4],
+            obstacle: None,
+            is_missing: false,
+            is_edited: false,
+            referenced_columns: Vec::new(),
+        }
+    }
+
+    pub(super) fn count_rows(&mut self, ledger: &Ledger) -> Result<()> {
+        for action in Action::ALL {
+            self.counts[action as usize] = ledger.count(self.number, action)?;
+        }
+        Ok(())
+    }
+
+    pub fn has_rows_to(&self, action: Action) -> bool {
+        self.counts[action as usize] > 0
+    }
+
     /// Returns whether the undo changes the table, and does not just depend on some of its rows.
     pub fn is_changed(&self) -> bool {
-        self.is_dropped || Action::CHANGES.iter().any(|action| self.counts[*action as usize] > 0)
+        self.is_dropped || Action::CHANGES.iter().any(|action| self.has_rows_to(*action))
     }
 }
 
 /// Everything that an undo must revert.
 pub struct Mistake {
-    pub before: StateOfMistake,
+    /// The parts in the order of the history. There is at least one.
+    pub parts: Vec<MistakePart>,
     pub ledger: Ledger,
     pub tables: Vec<AffectedTable>,
     /// The dropped tables with their indexes and triggers, in the order of their creation.
     pub dropped: Vec<SchemaObject>,
-    /// The full-text indexes without texts of their own that the mistake has written to or dropped. The
-    /// value is false if the index still has the same documents, each with the same number of words.
-    pub changed_indexes: BTreeMap<String, bool>,
     /// The AUTOINCREMENT counters that the mistake has lowered or removed, with their former values.
     pub sequences: Vec<(String, i64)>,
+    pub later_work: LaterWork,
+    /// Grows with each later step that changes the schema, or a row that the undo updates.
+    pub revision: u64,
 }
 
 impl Mistake {
     /// Compares the two states. `trees` must describe the state `before`. `changes_schema` says that a commit
     /// of the mistake has changed the schema, and so may have renumbered rows.
     pub fn between(
-        before: StateOfMistake,
-        after: &StateOfMistake,
+        before: KeptState,
+        after: &KeptState,
         mut trees: TreeIndex,
         changes_schema: bool,
     ) -> Result<Mistake> {
@@ -77,10 +113,11 @@ impl Mistake {
         let _reading = [old_db.unchecked_transaction()?, new_db.unchecked_transaction()?];
         let mut mistake = Mistake {
             dropped: dropped_objects(&old_catalog, &after.catalog)?,
-            before,
+            parts: vec![MistakePart { before, after: None, full_text_tables: BTreeSet::new() }],
             ledger: Ledger::new()?,
             tables: Vec::new(),
-            changed_indexes: BTreeMap::new(),
+            later_work: LaterWork::default(),
+            revision: 0,
             sequences: lowered_sequences(&old_db, &new_db)?,
         };
         let changes = trees.advance(&*old, &*after.pages, &old.own_pages(), &after.catalog.roots)?;
@@ -102,14 +139,27 @@ impl Mistake {
             }
         }
         mistake.keep_parents(&old_db, &new_db)?;
+        let part = &mut mistake.parts[0];
+        part.after = (!part.full_text_tables.is_empty()).then(|| after.clone());
         Ok(mistake)
+    }
+
+    /// Returns the state before the first commit of the mistake.
+    pub fn before(&self) -> &KeptState {
+        &self.parts[0].before
     }
 
     /// Returns whether there is nothing to revert.
     pub fn is_empty(&self) -> bool {
-        self.tables.is_empty()
+        let changes_index = |MistakePart { before: KeptState { catalog, .. }, full_text_tables, .. }: &_| {
+            full_text_tables
+                .iter()
+                .filter_map(|name| catalog.table(name))
+                .any(|table| catalog.role(table).is_index())
+        };
+        self.changed_tables().next().is_none()
             && self.dropped.is_empty()
-            && self.changed_indexes.is_empty()
+            && !self.parts.iter().any(changes_index)
             && self.sequences.is_empty()
     }
 
@@ -127,22 +177,26 @@ impl Mistake {
     ) -> Result<()> {
         let StateDifference { old_db, new_db, .. } = difference;
         let name = &object.name;
-        match self.before.catalog.role(object) {
-            TableRole::Ordinary | TableRole::FullText | TableRole::RTree => {}
-            TableRole::Computed => return Ok(()),
-            TableRole::ContentlessIndex if is_dropped => {
-                bail!("it has dropped the full-text index {name}, whose texts are not stored in the database")
-            }
-            TableRole::ExternalIndex | TableRole::ContentlessIndex => {
-                self.changed_indexes.insert(key(name), is_dropped || has_other_documents(difference, name)?);
-                return Ok(());
-            }
-            TableRole::Unsupported => bail!(
+        let role = self.before().catalog.role(object);
+        if role == TableRole::Unsupported {
+            bail!(
                 "it has changed the virtual table {name}, which is no R*Tree and no full-text table that \
-                 this program can open"
-            ),
+                 this program's SQLite {} can open",
+                rusqlite::version()
+            );
         }
-        let mut table = Table::read(old_db, &self.before.catalog, object)?;
+        if (role.is_index() || role == TableRole::FullText)
+            && (is_dropped || difference.changes_storage_of(object)?)
+        {
+            if !is_dropped && settings_of(old_db, object)? != settings_of(new_db, object)? {
+                bail!("it has changed a setting of the full-text table {name}");
+            }
+            self.parts[0].full_text_tables.insert(key(name));
+        }
+        if role.is_index() || role == TableRole::Computed {
+            return Ok(());
+        }
+        let mut table = Table::read(old_db, &self.before().catalog, object)?;
         if table.has_null_key(old_db)? || !is_dropped && table.has_null_key(new_db)? {
             table.ignore_key()?;
         }
@@ -162,12 +216,9 @@ impl Mistake {
             }
             self.ledger.forget_deleted_rowids(number)?;
         }
-        let mut counts = [0; 4];
-        for action in Action::CHANGES {
-            counts[action as usize] = self.ledger.count(number, action)?;
-        }
-        let current = (!is_dropped).then(|| table.clone());
-        let affected = AffectedTable { number, original: table, current, is_dropped, counts, obstacle: None };
+        let mut affected = AffectedTable::new(number, table, is_dropped);
+        affected.count_rows(&self.ledger)?;
+        self.ledger.mark_moved_rows(number, &affected.original)?;
         if affected.is_changed() {
             self.tables.push(affected);
         }
@@ -176,7 +227,7 @@ impl Mistake {
 
     /// Adds the rows to which the restored rows refer to the ledger, with [`Action::Keep`].
     fn keep_parents(&mut self, old_db: &Connection, new_db: &Connection) -> Result<()> {
-        let catalog = self.before.catalog.clone();
+        let catalog = self.before().catalog.clone();
         for child in 0..self.tables.len() {
             let child_table = self.tables[child].original.clone();
             for foreign_key in ForeignKey::of(old_db, &child_table.name)? {
@@ -193,22 +244,17 @@ impl Mistake {
                     if original.has_null_key(new_db)? {
                         original.ignore_key()?;
                     }
-                    let number = self.tables.len() as u32;
-                    let current = Some(original.clone());
-                    self.tables.push(AffectedTable {
-                        number,
-                        original,
-                        current,
-                        is_dropped: false,
-                        counts: [0; 4],
-                        obstacle: None,
-                    });
+                    self.tables.push(AffectedTable::new(self.tables.len() as u32, original, false));
                 }
                 let position = known.unwrap_or(self.tables.len() - 1);
-                let AffectedTable { number, current: Some(parent), counts, .. } = &mut self.tables[position]
+                let AffectedTable { number, current: Some(parent), counts, referenced_columns, .. } =
+                    &mut self.tables[position]
                 else {
                     continue;
                 };
+                let is_key = |name: &&str| parent.key_names().any(|key| key == *name);
+                referenced_columns
+                    .extend(foreign_key.parent_names().filter(|name| !is_key(name)).map(String::from));
                 let mut lookup = new_db.prepare(&format!(
                     "{} WHERE {}",
                     parent.select_all(),
@@ -236,17 +282,13 @@ impl Mistake {
     }
 }
 
-/// Returns whether the full-text index `name` may list other documents after the mistake than before.
-fn has_other_documents(difference: &StateDifference, name: &str) -> Result<bool> {
-    let StateDifference { old_db, new_db, catalog, .. } = difference;
-    let Some(sizes) = catalog.table(&format!("{name}_docsize")) else { return Ok(true) };
-    let sizes = Table::read(new_db, catalog, sizes)?;
-    let mut differs = false;
-    difference.each_key(&sizes, |key| {
-        differs = differs || sizes.find(old_db, &key)? != sizes.find(new_db, &key)?;
-        Ok(())
-    })?;
-    Ok(differs)
+/// Returns the name and the value of each setting that a full-text table has stored, such as `rank`.
+pub fn settings_of(db: &Connection, table: &SchemaObject) -> Result<Vec<StoredRow>> {
+    if module_of(table).as_deref() != Some("fts5") {
+        return Ok(Vec::new());
+    }
+    let config = identifier(&format!("{}_config", table.name));
+    Ok(all(db, &format!("SELECT k, v FROM {config} WHERE k <> 'version' ORDER BY k"), [], values_of)?)
 }
 
 /// Enters the rows of one table into the ledger.
@@ -284,13 +326,8 @@ impl RowRecorder<'_> {
             .or(after.as_ref())
             .filter(|_| table.is_keyless)
             .map(|row| hash_of(table.content(row)));
-        self.ledger.add(
-            self.number,
-            action,
-            key,
-            hash,
-            [&before.unwrap_or_default(), &after.unwrap_or_default()],
-        )
+        let rows = [before.unwrap_or_default(), after.unwrap_or_default()];
+        self.ledger.add(self.number, action, key, hash, [&rows[0], &rows[1]]).map(drop)
     }
 }
 

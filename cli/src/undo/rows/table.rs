@@ -128,17 +128,16 @@ impl Table {
         Ok(false)
     }
 
-    /// Returns whether rows of the `earlier` definition fit into this table: the key is the same, and no
-    /// column was removed or has changed its type.
+    /// Returns whether rows of the `earlier` definition fit into this table: the key is the same, and columns
+    /// were only added at the end.
     pub fn extends(&self, earlier: &Table) -> bool {
-        let has_column = |(name, declared): (&String, &String)| {
-            self.position(name).is_some_and(|position| self.declared_types[position] == *declared)
-        };
+        let keys = |names: &[String]| Vec::from_iter(names.iter().map(|name| key(name)));
         let key_names = |table: &Table| Vec::from_iter(table.key_names().map(key));
         self.role == earlier.role
             && self.has_rowid == earlier.has_rowid
             && key_names(self) == key_names(earlier)
-            && earlier.columns.iter().zip(&earlier.declared_types).all(has_column)
+            && keys(&self.columns).starts_with(&keys(&earlier.columns))
+            && self.declared_types.starts_with(&earlier.declared_types)
     }
 
     pub fn position(&self, column: &str) -> Option<usize> {
@@ -181,16 +180,26 @@ impl Table {
         format!("SELECT {} FROM {}", self.column_list(), self.quoted())
     }
 
-    /// Returns the statement that inserts one row, whose `values` are SQL expressions. The row gets a new
-    /// rowid if its own is in use and is not its key.
-    pub fn insertion(&self, mut values: Vec<String>) -> String {
-        let name = self.quoted();
-        if self.has_rowid && self.role == TableRole::Ordinary {
-            let rowid = &self.columns[0];
-            values[0] = format!("nullif({0}, (SELECT {rowid} FROM {name} WHERE {rowid} = {0}))", values[0]);
-        }
+    /// Returns the statement that inserts one row, whose `values` are SQL expressions.
+    pub fn insertion(&self, values: &[String]) -> String {
         // OR ABORT overrides the table's ON CONFLICT clauses.
-        format!("INSERT OR ABORT INTO {name} ({}) VALUES ({})", self.column_list(), values.join(", "))
+        format!(
+            "INSERT OR ABORT INTO {} ({}) VALUES ({})",
+            self.quoted(),
+            self.column_list(),
+            values.join(", ")
+        )
+    }
+
+    /// Returns whether rows have a rowid that no statement of the application needs to name.
+    pub fn has_implicit_rowid(&self) -> bool {
+        self.has_rowid && self.role == TableRole::Ordinary
+    }
+
+    /// Returns the values of `row` that are neither a part of the key nor the rowid.
+    pub fn without_key(&self, row: &[StoredValue]) -> StoredRow {
+        let is_key = |position: &usize| self.key.iter().any(|column| column.position == *position);
+        (usize::from(self.has_rowid)..row.len()).filter(|at| !is_key(at)).map(|at| row[at].clone()).collect()
     }
 
     pub fn key_of(&self, row: &[StoredValue]) -> StoredRow {
