@@ -83,7 +83,9 @@ class Site:
 
     def restore(self, place, target):
         """Returns the content of a state of the backup, and the result in JSON. A warning is a failure."""
-        output = self.dqlite("restore", f"--from-backup={place}", target, "--to-file=state.db", "--yes", "--json")
+        output = self.dqlite(
+            "restore", f"--from-backup={place}", target, "--to-file=state.db", "--yes", "--json"
+        )
         assert "warning" not in output.lower(), output
         with closing(sqlite3.connect(self.work / "state.db")) as db:
             return content_of(db), json.loads(output)
@@ -259,7 +261,9 @@ def test_a_backup_is_restored_and_continued(
 
     site.serve()
     dqlite(*SERVERS, "app", NEW)
-    writer = run.start(site.program, "backup", *SERVERS, what, "--continuous=backup", "--store-every=1ms", cwd=work)
+    writer = run.start(
+        site.program, "backup", *SERVERS, what, "--continuous=backup", "--store-every=1ms", cwd=work
+    )
 
     def last_index():
         (listed,) = json.loads(dqlite("backup", "list", place, "--json"))["databases"]
@@ -270,6 +274,17 @@ def test_a_backup_is_restored_and_continued(
     writer.wait(PATIENCE_S)
     assert verified()[0]["copies"] == found["copies"], "the stored files are continued without a base backup"
     site.expect_states(place, [*HISTORY, NEW])
+
+
+@pytest.mark.parametrize("name", ["backup-1", "backup-3", "backup-merged"])
+def test_a_mistake_in_a_backup_is_undone(site, set_clock, dqlite, name):
+    set_clock(site.unpack(name) + 3600)
+    key = ["--encryption-key=key"] if name == "backup-3" else []
+    site.serve()
+    dqlite(*SERVERS, "app", NEW)
+    query = "SELECT count(*) FROM t WHERE n = 2"
+    dqlite("undo", *SERVERS, "app", "--from-backup=backup", *key, "--was-true", query, "--yes")
+    assert site.content() == after(*(sql for sql in HISTORY if not sql.startswith("DELETE")), NEW)
 
 
 def test_a_backup_whose_later_files_all_have_a_time_in_the_future(site, set_clock, dqlite):
