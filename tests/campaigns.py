@@ -207,7 +207,8 @@ CAMPAIGNS = {
                 faults=r"(\d+) x ")),
         system("undo-histories", "A mistake in random histories is undone, also under kills",
             "cli/test_undo_histories.py",
-            round=Round({"UNDO_SEEDS": 20, "UNDO_KILLS": 4}, runs=r"^undo: (\d+) ", faults=r"^undo: (\d+) kills")),
+            round=Round({"UNDO_SEEDS": 20, "UNDO_APPLICATIONS": 20, "UNDO_KILLS": 4},
+                        runs=r"^undo: (\d+) ", faults=r"^undo: (\d+) kills")),
     ],
     "sqlite": [
         Scenario("sqllogictest", "Generated SQL runs on a node and on plain SQLite",

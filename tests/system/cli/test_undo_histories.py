@@ -1,4 +1,7 @@
-"""`dqlite undo` on random schemas and histories. The module `undo_histories` describes the oracle."""
+"""`dqlite undo` on random schemas and histories.
+
+The modules `undo_histories` and `undo_applications` describe the oracles.
+"""
 
 import json
 import random
@@ -10,6 +13,7 @@ from contextlib import closing
 
 import pytest
 
+import undo_applications
 from cluster import PATIENCE_S
 from undo_histories import History, content
 
@@ -100,6 +104,66 @@ def test_an_undo_gives_the_history_without_the_mistake_or_changes_nothing(serve,
             assert content(history.actual) == content(history.clean)
         trial.drop()
     print(f"undo: {outcomes.total()} histories, with these conflicts: {dict(outcomes)}")
+
+
+def undo_mistakes_of(application, name, cluster, dqlite, program, work):
+    """Plays the history, and undoes its mistakes together or one by one. Returns the result of each undo."""
+    servers = "-s", cluster.servers
+
+    def play(sql):
+        def commit(client):
+            client.exec(sql)
+            return client.query("SELECT commit_index FROM dqlite_status")[0][0]
+
+        return cluster.on_leader(commit, database=name)
+
+    def stored():
+        dqlite("backup", *servers, name, "copy.db")
+        with closing(sqlite3.connect(work / "copy.db")) as db:
+            return undo_applications.content(db)
+
+    play(application.transactions[0][0])
+    dqlite("backup", *servers, "--all", f"{name}.backup")
+    indexes = [(play(sql), is_mistake) for sql, is_mistake in application.transactions[1:]]
+    mistakes = [str(index) for index, is_mistake in indexes if is_mistake]
+    is_one_by_one = application.chance(0.5)
+    results = []
+    while mistakes:
+        kept = len(mistakes) - 1 if is_one_by_one else 0
+        undo = ["undo", *servers, name, f"--from-backup={name}.backup", "--index", ",".join(mistakes[kept:])]
+        last_index = play("")
+        command = [program, *undo, "--yes", "--json"]
+        ended = subprocess.run(command, cwd=work, stdout=subprocess.PIPE, timeout=PATIENCE_S, check=False)
+        report = json.loads(ended.stdout)
+        if ended.returncode != 0:
+            is_known = (
+                report["result"] in ("conflicts", "already_undone") or "nothing to revert" in report["error"]
+            )
+            assert is_known and play("") == last_index, report
+            # Without this, an undo that refuses everything would pass.
+            assert any(not is_mistake and index > int(mistakes[kept]) for index, is_mistake in indexes), (
+                report
+            )
+            results.append("refused")
+            break
+        assert stored() == undo_applications.content(application.oracles[kept]), report
+        results.append("done")
+        del mistakes[kept:]
+    dqlite("database", "drop", *servers, name, "--yes", "--force")
+    return results
+
+
+@pytest.mark.takes(15)
+def test_an_undo_in_the_schema_of_an_application_is_right_or_refused(
+    serve, dqlite, stage, work, setting, seed
+):
+    cluster = serve(1)
+    outcomes = Counter()
+    for number in range(seed(), seed() + setting("UNDO_APPLICATIONS", 12, long=300, campaign=4000)):
+        print(f"SEED={number} UNDO_APPLICATIONS=1")
+        application = undo_applications.Application(number)
+        outcomes.update(undo_mistakes_of(application, f"seed{number}", cluster, dqlite, stage.program, work))
+    print(f"undo: {outcomes.total()} undos in applications: {dict(outcomes)}")
 
 
 @pytest.mark.long

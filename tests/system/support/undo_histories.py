@@ -68,7 +68,7 @@ def effect(changes: Difference) -> Counter:
 
 
 def content(db: sqlite3.Connection) -> dict[str, list[str]]:
-    """The schema, all rows, and what the full-text indexes find."""
+    """The schema, all rows, and what the full-text indexes find, in the order of its rank."""
     listed = (
         "SELECT name, type, sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*' AND name NOT GLOB 'f?_*'"
     )
@@ -76,8 +76,8 @@ def content(db: sqlite3.Connection) -> dict[str, list[str]]:
     found = {"schema": sorted(map(repr, objects))}
     for name, kind, sql in objects:
         if sql.startswith("CREATE VIRTUAL"):
-            search = f"SELECT ?1, uid FROM t{name[1]} WHERE rowid IN (SELECT rowid FROM {name}(?1))"
-            found[name] = sorted(repr(row) for word in WORDS for row in db.execute(search, [word]))
+            search = f"SELECT ?1, rowid, round(rank, 9) FROM {name}(?1) ORDER BY rank, rowid"
+            found[name] = [repr(row) for word in WORDS for row in db.execute(search, [word])]
         elif kind == "table":
             found[name] = sorted(map(repr, db.execute(f"SELECT * FROM {name}")))
     return found
