@@ -28,6 +28,10 @@ use crate::quoting::identifier;
 
 /// Number of rows that decide whether a column holds rowids.
 const SAMPLE_SIZE: i64 = 1000;
+/// The share of a column's values that must be rowids. Any column of small numbers has some, so more is
+/// demanded if neither the column's name nor the mistake hints at a reference.
+const SHARE_WITH_HINT: f64 = 0.5;
+const SHARE_WITHOUT_HINT: f64 = 0.95;
 
 /// Returns an object of the schema that may use the rowids of `table`.
 pub fn user_of_rowids<'a>(
@@ -62,8 +66,8 @@ impl RowidReferences {
         let mut references = RowidReferences::default();
         for state in states.iter().filter(|state| state.catalog.table(&table.original.name).is_some()) {
             for other in state.catalog.roots.keys() {
-                for column in candidate_columns(mistake, table, state, other)? {
-                    let rowids = rowids_in(state, table, other, &column, &restored)?;
+                for (column, share) in candidate_columns(mistake, table, state, other)? {
+                    let rowids = rowids_in(state, table, other, (&column, share), &restored)?;
                     let owner = state.catalog.owner(other);
                     let name = if owner == other { format!("{other}.{column}") } else { owner.into() };
                     references.0.push((name, rowids));
@@ -79,19 +83,22 @@ impl RowidReferences {
     }
 }
 
-/// Returns the columns of the table `other` that could hold rowids of `table`, to judge by the schema.
+/// Returns the columns of the table `other` that could hold rowids of `table`, to judge by the schema. Each
+/// comes with the share of its values that must be rowids.
 fn candidate_columns(
     mistake: &Mistake,
     table: &AffectedTable,
     state: &OpenState,
     other: &str,
-) -> Result<Vec<String>> {
+) -> Result<Vec<(String, f64)>> {
     let owner = state.catalog.owner(other);
     if owner != other {
         // These shadow tables have a row for each row of their virtual table.
         let has_ids = ["_content", "_docsize", "_rowid"].iter().any(|suffix| other.ends_with(suffix));
         let names_its_content = state.catalog.table(owner).is_some_and(|index| content(&index.sql).is_some());
-        return Ok(Vec::from_iter((has_ids && !names_its_content).then(|| "rowid".to_owned())));
+        return Ok(Vec::from_iter(
+            (has_ids && !names_its_content).then(|| ("rowid".to_owned(), SHARE_WITH_HINT)),
+        ));
     }
     let sql = "SELECT name, pk = 1 AND type = 'INTEGER' COLLATE NOCASE
         AND (SELECT max(pk) FROM pragma_table_info(?1)) = 1 FROM pragma_table_info(?1)";
@@ -107,7 +114,8 @@ fn candidate_columns(
             .any(|declared| declared.has_parent_key() && declared.child_columns.contains(&column));
         let is_likely = if is_own_id { is_keyless && is_changed } else { is_keyless || is_changed };
         if !refers_elsewhere && (is_named || is_likely) {
-            candidates.push(column);
+            candidates
+                .push((column, if is_named || is_changed { SHARE_WITH_HINT } else { SHARE_WITHOUT_HINT }));
         }
     }
     Ok(candidates)
@@ -118,7 +126,7 @@ fn rowids_in(
     state: &OpenState,
     table: &AffectedTable,
     other: &str,
-    column: &str,
+    (column, share): (&str, f64),
     wanted: &HashSet<i64>,
 ) -> Result<HashSet<i64>> {
     let (column, rowid) = (identifier(column), identifier(&table.original.columns[0]));
@@ -127,7 +135,7 @@ fn rowids_in(
     let condition = if is_same { format!("{column} <> {rowid}") } else { format!("{column} IS NOT NULL") };
     let values = format!("SELECT {column} AS value FROM {} WHERE {condition}", identifier(other));
     let sample = format!(
-        "SELECT min(typeof(value) = 'integer') AND avg(value IN (SELECT {rowid} FROM {})) > 0.5 \
+        "SELECT min(typeof(value) = 'integer') AND avg(value IN (SELECT {rowid} FROM {})) > {share} \
          FROM ({values} LIMIT {SAMPLE_SIZE})",
         table.original.quoted()
     );

@@ -5,6 +5,7 @@ The modules `undo_histories` and `undo_applications` describe the oracles.
 
 import json
 import random
+import re
 import sqlite3
 import subprocess
 import time
@@ -83,6 +84,16 @@ def sequences(db):
     return dict(db.execute("SELECT name, seq FROM sqlite_sequence")) if has_table else {}
 
 
+def has_value_of_taken_rowid(history, script):
+    """Whether the script rightly says that a column had a taken rowid, which random numbers do now and then."""
+    claim = re.search(r"its rowid (\d+), to which (\w+)\.(\w+) may refer", script)
+    if not claim:
+        return False
+    with closing(sqlite3.connect(":memory:")) as db:
+        db.executescript("; ".join(["PRAGMA foreign_keys = ON", *history.earlier]))
+        return bool(db.execute(f"SELECT 1 FROM {claim[2]} WHERE {claim[3]} = {claim[1]}").fetchone())
+
+
 @pytest.mark.takes(15)
 def test_an_undo_gives_the_history_without_the_mistake_or_changes_nothing(serve, dqlite, work, setting, seed):
     cluster = serve(1)
@@ -91,12 +102,14 @@ def test_an_undo_gives_the_history_without_the_mistake_or_changes_nothing(serve,
         print(f"SEED={number} UNDO_SEEDS=1")
         trial = Trial(cluster, dqlite, work, number)
         history = trial.history
+        script = "" if history.conflict else dqlite(*trial.arguments, "--print-sql")
+        if has_value_of_taken_rowid(history, script):
+            history.conflict = "rowid"
         outcomes[history.conflict or "none"] += 1
         if history.conflict:
             assert trial.undo(code=1) in ("conflicts", "already_undone"), history.conflict
             assert trial.stored() == content(history.actual)
         else:
-            script = dqlite(*trial.arguments, "--print-sql")
             assert trial.undo(code=0) == "done"
             assert trial.undo(code=1) in ("conflicts", "already_undone")
             assert trial.stored() == content(history.clean)
