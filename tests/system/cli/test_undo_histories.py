@@ -1,7 +1,11 @@
-"""`dqlite undo` on random schemas and histories. The module `undo_histories` describes the oracle."""
+"""`dqlite undo` on random schemas and histories.
+
+The modules `undo_histories` and `undo_applications` describe the oracles.
+"""
 
 import json
 import random
+import re
 import sqlite3
 import subprocess
 import time
@@ -10,6 +14,7 @@ from contextlib import closing
 
 import pytest
 
+import undo_applications
 from cluster import PATIENCE_S
 from undo_histories import History, content
 
@@ -79,6 +84,16 @@ def sequences(db):
     return dict(db.execute("SELECT name, seq FROM sqlite_sequence")) if has_table else {}
 
 
+def has_value_of_taken_rowid(history, script):
+    """Whether the script rightly says that a column had a taken rowid, which random numbers do now and then."""
+    claim = re.search(r"its rowid (\d+), to which (\w+)\.(\w+) may refer", script)
+    if not claim:
+        return False
+    with closing(sqlite3.connect(":memory:")) as db:
+        db.executescript("; ".join(["PRAGMA foreign_keys = ON", *history.earlier]))
+        return bool(db.execute(f"SELECT 1 FROM {claim[2]} WHERE {claim[3]} = {claim[1]}").fetchone())
+
+
 @pytest.mark.takes(15)
 def test_an_undo_gives_the_history_without_the_mistake_or_changes_nothing(serve, dqlite, work, setting, seed):
     cluster = serve(1)
@@ -87,12 +102,14 @@ def test_an_undo_gives_the_history_without_the_mistake_or_changes_nothing(serve,
         print(f"SEED={number} UNDO_SEEDS=1")
         trial = Trial(cluster, dqlite, work, number)
         history = trial.history
+        script = "" if history.conflict else dqlite(*trial.arguments, "--print-sql")
+        if has_value_of_taken_rowid(history, script):
+            history.conflict = "rowid"
         outcomes[history.conflict or "none"] += 1
         if history.conflict:
             assert trial.undo(code=1) in ("conflicts", "already_undone"), history.conflict
             assert trial.stored() == content(history.actual)
         else:
-            script = dqlite(*trial.arguments, "--print-sql")
             assert trial.undo(code=0) == "done"
             assert trial.undo(code=1) in ("conflicts", "already_undone")
             assert trial.stored() == content(history.clean)
@@ -100,6 +117,66 @@ def test_an_undo_gives_the_history_without_the_mistake_or_changes_nothing(serve,
             assert content(history.actual) == content(history.clean)
         trial.drop()
     print(f"undo: {outcomes.total()} histories, with these conflicts: {dict(outcomes)}")
+
+
+def undo_mistakes_of(application, name, cluster, dqlite, program, work):
+    """Plays the history, and undoes its mistakes together or one by one. Returns the result of each undo."""
+    servers = "-s", cluster.servers
+
+    def play(sql):
+        def commit(client):
+            client.exec(sql)
+            return client.query("SELECT commit_index FROM dqlite_status")[0][0]
+
+        return cluster.on_leader(commit, database=name)
+
+    def stored():
+        dqlite("backup", *servers, name, "copy.db")
+        with closing(sqlite3.connect(work / "copy.db")) as db:
+            return undo_applications.content(db)
+
+    play(application.transactions[0][0])
+    dqlite("backup", *servers, "--all", f"{name}.backup")
+    indexes = [(play(sql), is_mistake) for sql, is_mistake in application.transactions[1:]]
+    mistakes = [str(index) for index, is_mistake in indexes if is_mistake]
+    is_one_by_one = application.chance(0.5)
+    results = []
+    while mistakes:
+        kept = len(mistakes) - 1 if is_one_by_one else 0
+        undo = ["undo", *servers, name, f"--from-backup={name}.backup", "--index", ",".join(mistakes[kept:])]
+        last_index = play("")
+        command = [program, *undo, "--yes", "--json"]
+        ended = subprocess.run(command, cwd=work, stdout=subprocess.PIPE, timeout=PATIENCE_S, check=False)
+        report = json.loads(ended.stdout)
+        if ended.returncode != 0:
+            is_known = (
+                report["result"] in ("conflicts", "already_undone") or "nothing to revert" in report["error"]
+            )
+            assert is_known and play("") == last_index, report
+            # Without this, an undo that refuses everything would pass.
+            assert any(not is_mistake and index > int(mistakes[kept]) for index, is_mistake in indexes), (
+                report
+            )
+            results.append("refused")
+            break
+        assert stored() == undo_applications.content(application.oracles[kept]), report
+        results.append("done")
+        del mistakes[kept:]
+    dqlite("database", "drop", *servers, name, "--yes", "--force")
+    return results
+
+
+@pytest.mark.takes(15)
+def test_an_undo_in_the_schema_of_an_application_is_right_or_refused(
+    serve, dqlite, stage, work, setting, seed
+):
+    cluster = serve(1)
+    outcomes = Counter()
+    for number in range(seed(), seed() + setting("UNDO_APPLICATIONS", 12, long=300, campaign=4000)):
+        print(f"SEED={number} UNDO_APPLICATIONS=1")
+        application = undo_applications.Application(number)
+        outcomes.update(undo_mistakes_of(application, f"seed{number}", cluster, dqlite, stage.program, work))
+    print(f"undo: {outcomes.total()} undos in applications: {dict(outcomes)}")
 
 
 @pytest.mark.long
