@@ -149,7 +149,7 @@ groups:
           summary: "{{ $labels.name }} has no backup from the last 26 hours."
           description: "Check that dqlite backup runs, and read its output."
 
-      # The next four alerts need dqlite-status.timer and the textfile collector of node_exporter. A failover
+      # The next six alerts need dqlite-status.timer and the textfile collector of node_exporter. A failover
       # of the application or of the leader is over before one of them fires.
       - alert: DqliteApplicationDown
         expr: dqlite_check_lock_held == 0
@@ -158,6 +158,14 @@ groups:
         annotations:
           summary: "Nobody holds the lock of {{ $labels.database }}, so its application is not running."
           description: "Read the log of its dqlite run on each machine."
+
+      - alert: DqliteApplicationFailing
+        expr: dqlite_check_application_working == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The application of {{ $labels.database }} keeps failing, or has not opened its database."
+          description: "dqlite status names the last failure. Read the log of its dqlite run on each machine."
 
       - alert: DqliteNoStandby
         expr: dqlite_check_standbys == 0
@@ -182,6 +190,18 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not check applications and backups any more."
           description: "Check dqlite-status.timer there, and run dqlite status."
+
+      # Without this rule, a stopped node_exporter would silence the alerts above. The first line works with any
+      # name of the job, and the second lasts beyond a day.
+      - alert: DqliteChecksMissing
+        expr: |
+          group by (job, instance) (last_over_time(dqlite_check_complete[1d]) unless dqlite_check_complete)
+          or group by (job, instance) (up{job="dqlite-machines"} unless on (job) dqlite_check_complete)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The results of the checks on {{ $labels.instance }} have vanished."
+          description: "Check that node_exporter runs there, and that it finds the file of dqlite-status.timer."
 
       - alert: DqliteCertificateExpires
         expr: dqlite_certificate_remaining_seconds < 14 * 86400

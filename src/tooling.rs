@@ -90,6 +90,7 @@ pub mod link_files {
     pub use crate::client::link_marker::{LinkMarker, directory_inode};
     pub use crate::client::link_report::LinkReport;
     pub use crate::client::link_target::{HiddenLinkFile, Link};
+    pub use crate::client::local_files::{LOCAL_RULES_VARIABLE, LocalFileRules, local_file_remedies};
     pub use crate::client::pages::{LINGER, PageSession, Program, UriOptions};
 }
 

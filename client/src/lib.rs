@@ -35,7 +35,8 @@
 //! * `main_file` presents these pages to SQLite as a database file with a write-ahead log.
 //! * `link_file` parses the small text files that stand in place of an SQLite file and name a database in a
 //!   cluster. `link_target` follows such a file to its database. `link_marker` and `link_report` help
-//!   `dqlite run --lock` to notice that a link was replaced or does not work.
+//!   `dqlite run --lock` to notice that a link was replaced or does not work. `local_files` says which
+//!   ordinary SQLite files an application under that command may write.
 //!
 //! [page client]: ../../docs/internals/glossary.md#page-client
 
@@ -56,6 +57,9 @@ pub mod link_report;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub mod link_target;
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
+pub mod local_files;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub mod main_file;

@@ -25,7 +25,7 @@
 //! * It writes the URI a second time, into a hidden file in the same directory. A removed link file is
 //!   restored from this hidden file.
 //! * It stores the link file's own path in the URI ([`ORIGINAL`]). A copy still contains the path of the
-//!   original, so the extension can recognise the copy, and refuse its writes or warn about them.
+//!   original, so the extension can recognise the copy, and refuse its writes.
 //!
 //! # Dependencies
 //!
@@ -63,7 +63,7 @@ pub const ORIGINAL: &str = "_original";
 /// [`ORIGINAL`], and would look like a copy. The unchanged inode number shows that it is still the original.
 pub const DIRECTORY: &str = "_directory";
 /// Parameter that says what happens when an application opens a copy of the link file: `warn` or `refuse`.
-/// Without the parameter, a copy beside its original cannot write, and any other copy warns.
+/// Without the parameter, a copy is read-only.
 pub const COPIES: &str = "copies";
 
 const SCHEME: &str = "file:";

@@ -12,18 +12,13 @@
 //! * If `app.db` is missing or empty, our SQLite extension takes the URI from the record, so the path still
 //!   leads to the cluster. The extension prints a warning, and recreates the link file if the application
 //!   opens it for writing.
-//! * If `app.db` has become an ordinary SQLite database, the extension uses that local database and warns
-//!   that it is not replicated. Under `dqlite run --lock`, it refuses to open that database for writing.
+//! * If `app.db` has become an ordinary SQLite database, the extension refuses to open it for writing.
 //!
 //! To make copies recognizable, `dqlite link` stores the link's own path in the link file. For example, after
-//! `cp /data/app.db /data/backup.db`, the file `backup.db` still contains the path `/data/app.db`. The effect
-//! depends on where the copy is:
-//!
-//! * A copy beside its original can read, but its writes fail. Applications make such copies for a dry run or
-//!   as a backup, and do not expect them to change the real data.
-//! * A copy elsewhere prints a warning at its first write, because deployments distribute links by copying.
-//!
-//! With the parameter `copies=warn`, every copy only warns. With `copies=refuse`, opening any copy fails.
+//! `cp -a /data /trial`, the file `/trial/app.db` still contains the path `/data/app.db`. Such a copy can
+//! read, but its writes fail: people and applications make copies for a trial or as a backup, and do not
+//! expect them to change the real data. With the parameter `copies=warn`, a copy may write, and only warns.
+//! With `copies=refuse`, opening a copy fails.
 //!
 //! The SQLite extension opens links by these rules, and `dqlite run --lock-for` checks a link by the same
 //! rules. [`crate::link_file`] defines the file formats.
@@ -37,9 +32,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
-use crate::link_file::{
-    CLUSTER_PARAMETER, COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Typo, Uri, has_stray_edge, record_path,
-};
+use crate::link_file::{COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Typo, Uri, has_stray_edge, record_path};
 use crate::link_marker::{LinkMarker, directory_inode};
 use crate::main_file::codes::READONLY_DBMOVED;
 use crate::main_file::{Error, PAGE_SIZE, error};
@@ -49,9 +42,9 @@ pub struct Link {
     /// The URI of the database. Relative file paths in a link file have been resolved against the link's
     /// directory.
     pub uri: Uri,
-    /// A warning to print at the first write. Set if the link file is a copy of another link file.
+    /// A warning to print at the first write. Set if the link file is a copy that has `copies=warn`.
     pub write_warning: Option<String>,
-    /// The reason with which writes fail. Set if the link file is a copy that lies beside its original.
+    /// The reason with which writes fail. Set if the link file is any other copy.
     pub write_refusal: Option<String>,
     /// Path of the link file. `None` if the application passed a URI.
     pub path: Option<PathBuf>,
@@ -80,65 +73,57 @@ impl Link {
     }
 
     fn at(mut uri: Uri, path: &Path, record: Option<&LinkRecord>) -> Result<Link, String> {
-        let has_moved = |original| record.is_some_and(|record| record.has_moved_with(original, path));
-        let original = uri.parameter(ORIGINAL);
-        let original =
-            original.filter(|original| *original != path.to_string_lossy() && !has_moved(original));
-        let write_warning = original.map(|original| {
-            format!(
-                "{} is a copy of the link {original}, and no copy of the data: it leads to the same database \
-                 {:?} of the cluster, so a write changes the original. `dqlite backup` makes a real copy of \
-                 the data. If you want a second link file at this path, create it with `dqlite link`",
-                path.display(),
-                uri.name
-            )
-        });
-        let neighbour =
-            if uri.parameter(COPIES) == Some("warn") { None } else { original_beside(&uri, path) };
-        let write_refusal = neighbour.map(|original| {
-            format!(
-                "{} is a copy of the link {}, and no copy of the data. The write was refused, because it \
-                 would change the original database {:?}. `dqlite backup` copies the data; `dqlite link` \
-                 makes this path a link of its own",
-                path.display(),
-                original.display(),
-                uri.name
-            )
-        });
-        match write_warning {
-            Some(reason) if uri.parameter(COPIES) == Some("refuse") => Err(reason),
-            _ => {
-                resolve_files(&mut uri, path);
-                Ok(Link { uri, write_warning, write_refusal, path: Some(path.into()), typo: None })
-            }
+        let original = uri.parameter(ORIGINAL).filter(|original| is_copy(path, original, record));
+        let original = original.map(String::from);
+        resolve_files(&mut uri, path);
+        let mut link =
+            Link { uri, write_warning: None, write_refusal: None, path: Some(path.into()), typo: None };
+        let Some(original) = original else { return Ok(link) };
+        let explain = |effect| explain_copy(&link.uri, path, &original, effect);
+        match link.uri.parameter(COPIES) {
+            Some("warn") => link.write_warning = Some(explain("a write changes the original")),
+            Some("refuse") => return Err(explain("it cannot be opened")),
+            _ => link.write_refusal = Some(explain("it is read-only")),
         }
+        Ok(link)
     }
 }
 
-/// Returns the path of the original, if the link file at `path` is a copy that lies beside its original.
+/// Returns whether the link file at `path`, which was written at `original`, is a copy.
 ///
-/// The original is found by its file name alone, because the directory may have been moved, or the original
-/// may itself have been deployed from elsewhere. A renamed link has no such neighbour, and a hard link is the
-/// same file as its neighbour. A copy that was edited to name another database does not count either.
-fn original_beside(uri: &Uri, path: &Path) -> Option<PathBuf> {
-    /// The size of every SQLite database is a multiple of this number.
-    const PAGE_SIZE_MIN: u64 = 512;
+/// It is no copy if `original` leads to the same file, as through a symbolic link. Nor is it one if its
+/// directory was moved or mounted elsewhere. A snapshot of a file system has the same inode numbers as a
+/// moved directory, so that exception holds only while no other file is at `original`.
+fn is_copy(path: &Path, original: &str, record: Option<&LinkRecord>) -> bool {
+    if original == path.to_string_lossy() {
+        return false;
+    }
+    // Compare the places too, because the link file may be missing, with only its record left.
+    let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+    let place = |path: &Path| Some((identity(path.parent()?)?, path.file_name()?.to_owned()));
+    let is_same_place = place(path).is_some_and(|own| Some(own) == place(Path::new(original)));
+    match identity(Path::new(original)) {
+        _ if is_same_place => false,
+        Some(other) => Some(other) != identity(path),
+        None => !record.is_some_and(|record| record.has_moved_with(original, path)),
+    }
+}
 
-    let original = path.with_file_name(Path::new(uri.parameter(ORIGINAL)?).file_name()?);
-    if original == path {
-        return None;
+/// Returns the message for a copy of a link file, with the command that makes the copy a link of its own.
+fn explain_copy(uri: &Uri, path: &Path, original: &str, effect: &str) -> String {
+    let path = path.display();
+    let name = &uri.name;
+    let mut options = String::new();
+    for (option, parameter) in [("-s", "servers"), ("-c", "cert"), ("-k", "key")] {
+        if let Some(value) = uri.parameter(parameter) {
+            options += &format!(" {option} {value}");
+        }
     }
-    let own = path.metadata().ok()?;
-    let other = original.metadata().ok()?;
-    // Opening and closing a local database would release the POSIX locks that the application holds on it.
-    let may_be_link = other.is_file() && (other.len() == own.len() || other.len() % PAGE_SIZE_MIN != 0);
-    if !may_be_link || (own.dev(), own.ino()) == (other.dev(), other.ino()) {
-        return None;
-    }
-    let other = Uri::from_link(&read_link_text(&original).ok()?).ok()?;
-    let agree_on = |name| uri.parameter(name).is_some() && uri.parameter(name) == other.parameter(name);
-    let is_same_database = other.name == uri.name && (agree_on(CLUSTER_PARAMETER) || agree_on("servers"));
-    (is_same_database && agree_on(ORIGINAL)).then_some(original)
+    format!(
+        "{path} is a copy of the link {original}, and no copy of the data: it leads to the same database \
+         {name:?}, so {effect}. To make it a link of its own, run `dqlite link{options} DATABASE {path}`. \
+         For a trial, first create that DATABASE with `dqlite database copy`"
+    )
 }
 
 /// Reads a link file or its hidden file, up to one byte more than such a file may have.
@@ -264,13 +249,12 @@ impl LinkRecord {
     }
 }
 
-/// Returns the warning for a path that has a hidden file, but where a local database has replaced the link.
+/// Returns why a path cannot be written, if it has a hidden file, and a local database has replaced its link.
 pub fn replaced(link: &Path) -> String {
     format!(
-        "{} has been a link to a cluster, and is a local file now: what is written to it is NOT replicated. \
-         To use the cluster's database again, put the file aside and repeat `dqlite link`. To keep using \
-         the file without replication, remove {}",
-        link.display(),
+        "its link to a cluster was replaced or removed, and writes to a local file in its place would not be \
+         replicated. To use the cluster's database again, put the file aside and repeat `dqlite link`. To \
+         use the file without replication, remove {}",
         record_path(link).display()
     )
 }

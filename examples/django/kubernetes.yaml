@@ -76,9 +76,9 @@ spec:
         - name: django
           image: *image
           imagePullPolicy: IfNotPresent
-          command: [dqlite, run, --lock, django, --, sh, -c]
           # Under the lock, no older version runs beside a migration.
-          args: ["python manage.py migrate && exec gunicorn --bind :8000 --workers 2 mysite.wsgi"]
+          command: [dqlite, run, --lock-for, /link/db.sqlite3, --before-start, python manage.py migrate, --]
+          args: [gunicorn, --bind, ":8000", --workers, "2", mysite.wsgi]
           env: *env
           ports:
             - {name: http, containerPort: 8000}

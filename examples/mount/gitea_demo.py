@@ -1,4 +1,4 @@
-"""Runs Gitea on one of two machines, with `dqlite run --lock` and its database on three nodes. While people open
+"""Runs Gitea on one of two machines, with `dqlite run --lock-for` and its database on three nodes. While people open
 issues, it kills the leader, then Gitea's machine, and then it cuts that machine off from the nodes.
 
 Gitea is the released program, with SQLite built in. A machine is a network namespace with a mount, a cable to the
@@ -116,8 +116,8 @@ class Machine:
     def start_gitea(self) -> None:
         """Returns when this instance holds the lock or waits for it."""
         site = self.site
-        print(f"{self.name}$ dqlite run -s $ALL --lock gitea -- gitea web", flush=True)
-        lock = [site.program, "run", "-s", site.servers, "--lock", "gitea", "--"]
+        print(f"{self.name}$ dqlite run --lock-for {self.mount}/db/gitea -- gitea web", flush=True)
+        lock = [site.program, "run", "--lock-for", str(site.directory / self.mount / "db/gitea"), "--"]
         site.start(self.instance, *self.enter, *lock, *self.gitea, "web")
         process = f"(process {site.processes[self.instance].pid})"
         wait_until("the lock", lambda: site.check(self.instance) and process in describe_lock(site))

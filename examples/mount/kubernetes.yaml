@@ -50,6 +50,8 @@ spec:
         app.kubernetes.io/name: gitea
     spec:
       terminationGracePeriodSeconds: 60
+      # The mount must see Gitea's processes, to refuse their writes after the loss of the lock.
+      shareProcessNamespace: true
       # Service links are variables whose names begin with DQLITE_, as those of options do.
       enableServiceLinks: false
       automountServiceAccountToken: false
@@ -103,7 +105,7 @@ spec:
         - name: gitea
           image: *image
           imagePullPolicy: IfNotPresent
-          command: [dumb-init, --, dqlite, run, --lock, gitea, --]
+          command: [dumb-init, --, dqlite, run, --lock-for, /mnt/dqlite/db/gitea, --]
           args: [/usr/local/bin/docker-entrypoint.sh]
           env:
             - *servers

@@ -11,10 +11,14 @@
 //! *announcement* until the file is closed. During that time, if a process that is hidden from the mount
 //! opens the database for writing, the mount attaches the announced token to that connection.
 //!
+//! That fences only the locked database. So `dqlite run` refuses a mount from which it [is
+//! hidden](is_hidden_from), and only the `dqlite run` of release 0.4.0 announces its token. It stays fenced
+//! while the mounts of a cluster are upgraded.
+//!
 //! # Example
 //!
-//! 1. `dqlite run --lock shop` chooses the token `77:shop`, and passes it to [`Announcer::new`]. Once it
-//!    holds the lock, it starts application A.
+//! 1. `dqlite run --lock shop` chooses the token `77:shop`, and announces it. Once it holds the lock, it
+//!    starts application A.
 //! 2. A opens the database `shop`. The mount cannot find A in `/proc`, so it attaches the announced token
 //!    `77:shop` to A's connection.
 //! 3. A's container freezes, and another machine takes the lock. When A resumes, its commit carries
@@ -45,7 +49,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -75,7 +79,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a wait for an answer checks whether the application has been interrupted.
 const INTERRUPT_PERIOD: Duration = Duration::from_millis(100);
 
-/// The end of each warning about a mount that cannot see an application.
+/// The end of each message about a mount that cannot see an application.
 pub const FENCED_SETUP: &str = "For complete fencing, use a link, or let the mount see the program's \
     processes, as with shareProcessNamespace in Kubernetes or --pid in Docker";
 
@@ -98,44 +102,20 @@ enum AnnouncerMessage {
     Answer { inode: u64, is_own: bool },
 }
 
-/// The side of an announcement that `dqlite run` holds. The announcement lasts until this value is dropped.
-pub struct Announcer(File);
-
-impl Announcer {
-    /// Announces a fencing token to the mount at `directory`. Fails if the mount can read the environment of
-    /// this process in `/proc`, and so needs no announcement.
-    pub fn new(directory: &Path, token: &FencingToken) -> io::Result<Announcer> {
+/// Returns whether the mount at `directory` cannot see this process in `/proc`, and so could not fence all
+/// writes of its descendants. Returns false if the mount does not answer. Blocks while the mount is paused.
+pub fn is_hidden_from(directory: &Path) -> bool {
+    let status = || -> io::Result<AnnouncementStatus> {
         let path = directory.join(ALIVE_NAME);
         let file = File::options().read(true).write(true).custom_flags(WANTS_PROBLEM).open(path)?;
-        file.write_all_at(token.to_string().as_bytes(), 0)?;
-        let announcer = Announcer(file);
-        if token.outer.is_some() {
-            // After a failure, the announcement still fences the innermost lock.
-            let _ = announcer.send(&AnnouncerMessage::OuterLocks(token.outer_text()));
-        }
-        Ok(announcer)
-    }
-
-    /// Polls the mount. Fails if the mount has ended.
-    pub fn status(&self) -> io::Result<AnnouncementStatus> {
+        // No connection gets this token, which names no database. A mount that can read the environment of
+        // this process refuses the announcement.
+        file.write_all_at(b"0:", 0)?;
         let mut bytes = [0; STATUS_BYTES_MAX];
-        let length = self.0.read_at(&mut bytes, STATUS_OFFSET)?;
+        let length = file.read_at(&mut bytes, STATUS_OFFSET)?;
         Ok(serde_json::from_slice(&bytes[..length])?)
-    }
-
-    /// Tells the mount whether the application has opened the file with this inode number.
-    pub fn answer(&self, inode: u64, is_own: bool) -> io::Result<()> {
-        self.send(&AnnouncerMessage::Answer { inode, is_own })
-    }
-
-    /// Returns the device number of the mount's files.
-    pub fn device(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.dev())
-    }
-
-    fn send(&self, message: &AnnouncerMessage) -> io::Result<()> {
-        self.0.write_all_at(&serde_json::to_vec(message)?, 0)
-    }
+    };
+    status().is_ok_and(|status| !matches!(status, AnnouncementStatus::Visible))
 }
 
 /// First half of the record of an announcement; the second half is the innermost token as text.

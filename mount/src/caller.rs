@@ -7,10 +7,12 @@
 //!
 //! [mount]: ../../docs/internals/glossary.md#mount
 
-use std::fs;
+use std::{fs, io};
 
 use dqlite_client::pages::Program;
 use dqlite_protocol::token_search::{self, TokenSearch};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::fuse::abi::InHeader;
@@ -61,6 +63,22 @@ impl CallingThread {
     /// not tell.
     pub fn token(self) -> TokenSearch {
         token_search::of_process(self.0)
+    }
+
+    /// Kills this process if it still has the FUSE file with the number `inode` open. That check keeps a
+    /// reused process id from hitting another process. Fails if the mount cannot see or signal the process.
+    pub fn kill_if_it_has_open(self, inode: u64) -> io::Result<()> {
+        let pid = Pid::from_raw(self.0.cast_signed()).ok_or(io::ErrorKind::NotFound)?;
+        // `STATX_DONT_SYNC` avoids a request to this very mount.
+        let is_the_file = |entry: fs::DirEntry| {
+            let found = statx(CWD, entry.path(), AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
+            // FUSE, like other file systems without a disk, has the major device number 0.
+            found.is_ok_and(|found| found.stx_ino == inode && found.stx_dev_major == 0)
+        };
+        if !fs::read_dir(format!("/proc/{pid}/fd"))?.flatten().any(is_the_file) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        Ok(kill_process(pid, Signal::KILL)?)
     }
 
     /// Returns whether the mount may read this file of the thread in `/proc`.

@@ -151,6 +151,11 @@ impl DatabaseDirectory {
         self.opened.lock().connections.values().filter(|open| open.may_commit()).cloned().collect()
     }
 
+    /// Returns the connections that have failed permanently.
+    pub fn broken(&self) -> Vec<Arc<OpenDatabase>> {
+        self.opened.lock().connections.values().filter(|open| open.is_broken()).cloned().collect()
+    }
+
     /// Returns the offer for an inode that was looked up but not opened. Fails with `ESTALE` if the offer is
     /// gone, which makes the kernel look the name up again.
     fn offer(&self, inode: u64) -> Result<InodeOffer, Errno> {

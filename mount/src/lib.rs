@@ -97,7 +97,7 @@ mod super_journals;
 mod usage;
 mod watched_link;
 
-pub use announcements::{AnnouncementStatus, Announcer, FENCED_SETUP};
+pub use announcements::{FENCED_SETUP, is_hidden_from};
 pub use attributes::FileOwnership;
 pub use databases::validate;
 pub use health::probe;

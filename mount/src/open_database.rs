@@ -25,11 +25,12 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dqlite_client::main_file::codes::{BUSY_RECOVERY, FULL, IOERR_READ, UNKNOWN, is_busy};
 use dqlite_client::main_file::{Error, PAGE_SIZE, PageSource, error};
 use dqlite_client::pages::{FencingToken, Program};
+use dqlite_protocol::wire::failure::FENCED;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 
@@ -60,6 +61,16 @@ const OUTAGE_BACKOFF: Duration = Duration::from_millis(300);
 /// Maximum number of open files of one connection. SQLite needs three.
 const HANDLES_MAX: usize = 64;
 
+/// Time that a program is given to close a connection that has broken in exclusive locking mode.
+const CLOSING_GRACE: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy)]
+enum ProgramEnding {
+    NotDue,
+    DueAt(Instant),
+    Settled,
+}
+
 /// One connection with its three files. The file sizes, the WAL-index and the list of open files are outside
 /// the lock of `connection`, so access to them never waits for the cluster.
 pub struct OpenDatabase {
@@ -73,6 +84,8 @@ pub struct OpenDatabase {
     /// Copy of [`MountConnection::may_commit`] that can be read without locking `connection`.
     may_commit: AtomicBool,
     is_broken: AtomicBool,
+    /// How far the mount is with ending a program whose connection has broken in exclusive locking mode.
+    ending: Mutex<ProgramEnding>,
     connection: Mutex<MountConnection>,
 }
 
@@ -159,6 +172,7 @@ impl OpenDatabase {
             is_committing: AtomicBool::new(false),
             may_commit: AtomicBool::new(connection.may_commit()),
             is_broken: AtomicBool::new(connection.broken().is_some()),
+            ending: Mutex::new(ProgramEnding::NotDue),
             connection: Mutex::new(connection),
         }
     }
@@ -215,8 +229,39 @@ impl OpenDatabase {
         let Some(mut connection) = self.connection.try_lock_for(WAIT_PERIOD) else { return };
         let renewed = connection.renew_lock();
         self.may_commit.store(connection.may_commit(), Ordering::SeqCst);
+        self.is_broken.store(connection.broken().is_some(), Ordering::SeqCst);
         if let Some(error) = renewed.err().filter(|error| error.code != BUSY_RECOVERY) {
             log::lock_lost(&self.database.name, &error);
+            // A former holder of an application lock is killed by its own `dqlite run`.
+            if error.message.contains(FENCED.text) {
+                *self.ending.lock() = ProgramEnding::Settled;
+            }
+        }
+    }
+
+    /// Kills the program if it keeps a connection open that has broken in exclusive locking mode. Other
+    /// clients can write then. SQLite would go on reading its cache without any system call, so the mount has
+    /// no way to return an error. Must be called periodically.
+    pub fn end_outdated_reader(&self) {
+        let Some(program) = self.identity.writer.filter(|_| self.is_broken() && self.is_exclusive()) else {
+            return;
+        };
+        let mut ending = self.ending.lock();
+        match *ending {
+            ProgramEnding::NotDue => *ending = ProgramEnding::DueAt(Instant::now() + CLOSING_GRACE),
+            ProgramEnding::DueAt(time) if Instant::now() >= time => {
+                *ending = ProgramEnding::Settled;
+                let outcome = match program.kill_if_it_has_open(self.identity.shown_inode) {
+                    Ok(()) => "so it was killed".into(),
+                    Err(error) => format!("and the mount cannot kill it ({error}). Restart the program now"),
+                };
+                log::say(&format!(
+                    "database {:?}: a program in exclusive locking mode has lost the write lock for good, \
+                     and would read outdated rows, {outcome}",
+                    self.database.name
+                ));
+            }
+            _ => {}
         }
     }
 

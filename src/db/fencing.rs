@@ -8,10 +8,11 @@
 //! network. Without fencing, that commit could be applied after the second instance has started.
 //!
 //! Each contender identifies itself by a random number, and passes that number to its application in a
-//! [`FencingToken`], similar to a sequencer in Chubby. The application runs its own SQLite and sends changed
-//! pages to the leader. It attaches the token to each request that commits pages or asks for a database's
-//! write lock. The lock database also has a table of former holders, and the token of a former holder is
-//! called *fenced*. The leader refuses requests with a fenced token.
+//! [`FencingToken`], similar to a sequencer in Chubby. An application that runs its own SQLite attaches the
+//! token to each request that commits pages or asks for a database's write lock. One that sends SQL passes
+//! the token once, and the leader checks it whenever the connection takes the write lock. The lock database
+//! also has a table of former holders, and the token of a former holder is called *fenced*. The leader
+//! refuses writes with a fenced token.
 //!
 //! Checking the token alone is not enough, because the holder can change between the check and the commit. So
 //! for each lock database, the leader keeps an in-memory list of the connections that use a token, and

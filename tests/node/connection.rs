@@ -225,7 +225,7 @@ fn the_state_is_reported_before_the_response_and_only_when_it_has_changed() {
     let (cluster, db) = library(1);
     let mut client = cluster[0].open("app");
     let options = ProtocolOptions { reports_state: true, ..ProtocolOptions::default() };
-    let granted = client.call(Request::Options { options, last_insert_id: -4 }).unwrap();
+    let granted = client.call(Request::Options { options, last_insert_id: -4, token: None }).unwrap();
     assert!(matches!(granted, Response::Options(granted) if granted == options));
     assert_eq!(client.integer("SELECT last_insert_rowid()"), -4);
     let sql = "BEGIN; INSERT INTO author VALUES (9); SELECT missing";

@@ -295,7 +295,8 @@ fn temporary_tables_are_reported_as_lost_after_a_commit_without_an_answer() {
 fn tracked(node: &TestNode) -> (RawClient, Tracking) {
     let mut client = node.open("app");
     let options = ProtocolOptions { tracks_commits: true, ..ProtocolOptions::default() };
-    let Response::Tracking(tracking) = client.call(Request::Options { options, last_insert_id: 0 }).unwrap()
+    let Response::Tracking(tracking) =
+        client.call(Request::Options { options, last_insert_id: 0, token: None }).unwrap()
     else {
         panic!("no ids")
     };
@@ -353,7 +354,10 @@ fn a_client_that_does_not_ask_for_ids_gets_no_further_frames() {
     let node = lone_node();
     let mut client = node.open("app");
     let options = ProtocolOptions { limits_waits: true, ..ProtocolOptions::default() };
-    assert!(matches!(client.call(Request::Options { options, last_insert_id: 0 }), Ok(Response::Options(_))));
+    assert!(matches!(
+        client.call(Request::Options { options, last_insert_id: 0, token: None }),
+        Ok(Response::Options(_))
+    ));
     client.exec("CREATE TABLE t (n)").unwrap();
     assert!(matches!(client.call(Request::Leader), Ok(Response::Server { .. })));
 }

@@ -79,7 +79,7 @@ fn opened(mut client: RawClient, name: &str) -> RawClient {
 /// Commits a statement, and returns its ticket.
 fn commit_with_ticket(client: &mut RawClient, sql: &str) -> OutcomeRequest {
     let options = ProtocolOptions { tracks_commits: true, ..ProtocolOptions::default() };
-    let answer = client.call(Request::Options { options, last_insert_id: 0 }).unwrap();
+    let answer = client.call(Request::Options { options, last_insert_id: 0, token: None }).unwrap();
     let Response::Tracking(tracking) = answer else { panic!("{answer:?}") };
     client.receive().unwrap();
     client.send(exec_sql(sql)).unwrap();

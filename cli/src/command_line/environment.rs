@@ -31,6 +31,7 @@ const CONFIRMATIONS: [&str; 2] = ["yes", "force"];
 /// Known variables that stand for no option. They configure the dqlite libraries.
 const OTHERS: &[&str] = &[
     "DQLITE_ABORT_ON_PANIC",
+    "DQLITE_LOCAL_RULES",
     "DQLITE_LOCK_TOKEN",
     "DQLITE_OUTER_LOCKS",
     "DQLITE_VFS_QUIET",

@@ -32,6 +32,8 @@ const AMOUNTS: &[Amount] = &[
     amount("--join-timeout", "seconds", 0.0, 3600.0),
     amount("--commit-timeout", "seconds", 0.0, 3600.0),
     amount("--lock-timeout", "seconds", 0.0, 499.0),
+    amount("--health-timeout", "seconds", 0.0, 3600.0),
+    amount("--startup-time", "seconds", 0.0, 3600.0),
     amount("--timeout", "seconds", 0.0, 3600.0),
     amount("--max-age", "seconds", 0.0, 3600.0),
     amount("--max-backup-age", "seconds", 60.0, f64::MAX),

@@ -26,7 +26,7 @@ use serde::Serialize;
 use super::list::{databases, demand_existing, shown};
 use crate::backup::partial::PartialFile;
 use crate::cluster::arguments::{ClusterArguments, explained, needing, runtime};
-use crate::cluster::locks::{IS_SILENT, rows_of, warn_of_holders};
+use crate::cluster::locks::{IS_SILENT, demand_no_holder, rows_of, warn_of_holders};
 use crate::import::source::SourceFile;
 use crate::import::{ImportOptions, may_have_c_server};
 use crate::output::consent::{self, Consent};
@@ -65,8 +65,9 @@ pub struct ResetArguments {
 
 /// Deletes a database from all nodes of the cluster
 ///
-/// The command asks for confirmation. Stop the programs that use the database first. Otherwise they see an
-/// empty database in their next transaction, and their next write creates the database again.
+/// The command asks for confirmation, and refuses while the database's application lock is held. Stop the
+/// other programs that use the database too. Otherwise they see an empty database in their next transaction,
+/// and their next write creates the database again.
 ///
 /// Example: dqlite database drop -s 10.0.0.1:9001 shop-test
 #[derive(clap::Args)]
@@ -163,11 +164,14 @@ impl DropArguments {
         let RemovalArguments { cluster, database, .. } = &self.common;
         let client = cluster.client()?;
         let runtime = runtime()?;
+        runtime.block_on(demand_no_holder(&client, database))?;
         let content = runtime.block_on(self.common.content(&client))?;
         if !self.force {
             runtime.block_on(check_servers(&client, database))?;
         }
         self.common.ask("deleted", content)?;
+        // The question may have been open for long.
+        runtime.block_on(demand_no_holder(&client, database))?;
         let db = client.database(database);
         runtime.block_on(delete(&db))?;
         // An old release of C dqlite does not know the pragma, and SQLite silently ignores unknown pragmas.
@@ -198,7 +202,10 @@ pub fn drop_database(
     runtime.block_on(check_servers(client, name))?;
     match fenced {
         Some(delete) => delete().map_err(anyhow::Error::msg)?,
-        None => runtime.block_on(delete(&client.database(name)))?,
+        None => {
+            runtime.block_on(demand_no_holder(client, name))?;
+            runtime.block_on(delete(&client.database(name)))?
+        }
     }
     runtime.block_on(drop_lock(client, name));
     Ok(())

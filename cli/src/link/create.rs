@@ -20,9 +20,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use dqlite::tooling::link_files::{
-    CLUSTER_PARAMETER, COPIES, PageSession, Uri, UriOptions, is_link, record_path,
-};
+use dqlite::tooling::link_files::{CLUSTER_PARAMETER, PageSession, Uri, UriOptions, is_link, record_path};
 use dqlite::tooling::rights::{Right, with_needed_right};
 use serde::Serialize;
 
@@ -66,6 +64,7 @@ const EMPTY_SCHEMA_HEADER: [u8; 5] = [0x0d, 0, 0, 0, 0];
 ///
 /// Next to a link file such as app.db, the command writes a hidden copy, .app.db.dqlite. If a program deletes
 /// or empties app.db, the hidden copy ensures that opening app.db still opens the database in the cluster.
+/// A copy of a link file at another path is read-only, because it leads to the same database.
 ///
 /// --move moves an existing SQLite file into the cluster, and --move-back turns a link file into a SQLite
 /// file again. Stop the program before you use either option. With either option, the command copies the
@@ -82,11 +81,6 @@ pub struct LinkArguments {
     cluster: ClusterArguments,
     #[command(flatten)]
     parameters: Parameters,
-    /// Make it an error to open a copy of the link file. A copy made with cp is not a backup, because it
-    /// points to the same database in the cluster. By default, a copy in the same directory as the link file
-    /// is read-only, and a copy elsewhere can write to the database but causes a warning
-    #[arg(long)]
-    refuse_copies: bool,
     /// If FILE is a SQLite database, copy its data into the cluster, and then replace FILE with the link
     /// file. A copy of the original file is kept beside it, for example as
     /// app.db.before-dqlite.db. Stop the program that uses FILE first
@@ -95,13 +89,13 @@ pub struct LinkArguments {
     /// Replace the link file FILE with an ordinary SQLite file that contains the current data of the linked
     /// database. The database also remains in the cluster. Stop the programs that use the database first
     #[arg(long, value_name = "FILE", conflicts_with_all =
-        ["servers", "certificate", "key", "parameters", "refuse_copies", "moves", "database", "file"])]
+        ["servers", "certificate", "key", "parameters", "moves", "database", "file"])]
     move_back: Option<PathBuf>,
     /// Print the database and the parameters that the link file FILE names, without contacting the cluster.
     /// If the link file was removed or replaced, print what its hidden copy names. The exit status is 0 also
     /// if there is no link file; with --json, `is_link` is then false
     #[arg(long, value_name = "FILE", conflicts_with_all =
-        ["servers", "certificate", "key", "parameters", "refuse_copies", "moves", "database", "file"])]
+        ["servers", "certificate", "key", "parameters", "moves", "database", "file"])]
     #[arg(conflicts_with_all = ["move_back", "timeout", "yes"])]
     show: Option<PathBuf>,
     /// Confirm a risky step in advance. With --move, overwrite a database in the cluster whose content
@@ -155,10 +149,11 @@ impl Subcommand for LinkArguments {
         };
         let names: Vec<&str> = self.parameters.names().collect();
         let has_repetition = names.iter().enumerate().any(|(at, name)| names[..at].contains(name));
-        properties
-            .opening_sqlite_files()
-            .unused_if(names.contains(&COPIES), &["refuse-copies"], "-p copies overrides it")
-            .unused_if(has_repetition, &["parameter"], "a later one replaces its value")
+        properties.opening_sqlite_files().unused_if(
+            has_repetition,
+            &["parameter"],
+            "a later one replaces its value",
+        )
     }
 }
 
@@ -326,10 +321,7 @@ impl LinkArguments {
     /// Builds the URI for the link file. The URI is formatted and parsed again, so that the result is exactly
     /// what the SQLite extension will read.
     fn uri(&self, database: &str) -> Result<Uri> {
-        let mut uri = self.parameters.uri(&self.cluster, database)?;
-        if self.refuse_copies && uri.parameter(COPIES).is_none() {
-            uri.set(COPIES, "refuse");
-        }
+        let uri = self.parameters.uri(&self.cluster, database)?;
         Uri::from_link(format!("{uri}\n").as_bytes()).map_err(anyhow::Error::msg)
     }
 }

@@ -8,23 +8,26 @@
 //! holds a lock in the cluster runs the application. The process must then stay alive to renew the lock, so
 //! this module hands control to [`supervisor::run`].
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf, absolute};
 use std::process::{self, Command};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use clap::builder::NonEmptyStringValueParser as NonEmpty;
 use dqlite::Client;
 use dqlite::tooling::units::duration;
 
+use super::lock::application::{ApplicationArguments, SHELL};
 use super::lock::database_path::DatabasePath;
-use super::lock::supervisor::{self, LockSettings};
+use super::lock::supervisor::{self, LOST_EXIT_CODE, LockSettings};
+use super::lock::{fencing, job, mount_watch};
 use super::preload::{libraries, preloading};
 use super::{inherited, launch};
-use crate::cluster::arguments::{ClusterArguments, TlsArguments, address_or_file};
+use crate::cluster::arguments::{ClusterArguments, TlsArguments, address_or_file, explain_read};
 use crate::error::{Reword, followed_by, render};
-use crate::output::{CommandOutcome, failed, print_warning, printable};
+use crate::output::{CommandOutcome, failed, printable, program_name};
 use crate::subcommand::{ProcessKind, Properties, Subcommand, is_typed};
 
 const LOCK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -43,8 +46,8 @@ const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// With --lock-for or --lock, the command waits for the application lock before it starts the program. While
 /// the program runs, the command renews the lock and forwards signals to the program. If the lock is lost,
 /// the command kills the program and all its child processes, and exits with status 75. The command does the
-/// same if a mount that the program uses fails, if another file replaces the program's link file, or if the
-/// program cannot open its link file while another instance waits.
+/// same if --health keeps failing, if a mount that the program uses fails, if the program uses a local file
+/// in place of its link file, or if the program cannot open its link file while another instance waits.
 ///
 /// A program that uses a mount can run under a lock even if the libraries for link files (preload.so and
 /// vfs.so) are not installed.
@@ -79,6 +82,14 @@ pub struct RunArguments {
     /// `dqlite run` can take over. The range is 1s to 1h. A number without a unit means seconds
     #[arg(long, value_name = "DURATION", default_value = "10s", requires = "locking", value_parser = timeout)]
     lock_timeout: Duration,
+    #[command(flatten)]
+    application: ApplicationArguments,
+    /// Do not wait for the lock. Run the program, such as a cron job, only if the holder of the lock runs on
+    /// this machine, and otherwise exit with status 0. The program's writes are refused once that holder has
+    /// lost the lock
+    #[arg(long, requires = "locking")]
+    #[arg(conflicts_with_all = ["before_start", "health", "health_timeout", "startup_time"])]
+    if_holder: bool,
     /// Addresses of the nodes of the cluster that stores the application lock, separated by commas.
     /// Alternatively, file://PATH reads the addresses from a cluster.yaml file, which is go-dqlite's format
     /// for a list of nodes. With --lock-for, the options -s, -c and -k override what a mount reports, and a
@@ -139,7 +150,11 @@ impl RunArguments {
                 match launch::check(program) {
                     Ok(()) => {
                         let directory = found.map(|(_, directory)| directory).unwrap_or_default();
-                        return failed(false, &render(&self.run_locked(&wanted, &directory)));
+                        let Err(error) = self.run_locked(wanted, &directory);
+                        return failed(
+                            false,
+                            &printable(&render(&error.context("the program was not started"))),
+                        );
                     }
                     Err(error) => error,
                 }
@@ -160,9 +175,17 @@ impl RunArguments {
     /// Returns the lock that the options ask for, if any.
     fn lock_settings(&self) -> Result<Option<LockSettings>> {
         let timeout = self.lock_timeout;
+        let application = self.application.clone();
         if let Some(database) = self.lock.clone() {
             let client = self.client(None)?;
-            return Ok(Some(LockSettings { client, database, path: None, mount_point: None, timeout }));
+            return Ok(Some(LockSettings {
+                client,
+                database,
+                path: None,
+                mount_point: None,
+                timeout,
+                application,
+            }));
         }
         let Some(path) = &self.lock_for else { return Ok(None) };
         let path = absolute(path).with_context(|| path.display().to_string())?;
@@ -180,7 +203,14 @@ impl RunArguments {
             cluster.client().reword(|problem| format!("the link {link} does not work: {problem}"))?
         };
         let mount_point = found.mount_point().map(Path::to_owned);
-        Ok(Some(LockSettings { client, database: found.database, path: Some(path), mount_point, timeout }))
+        Ok(Some(LockSettings {
+            client,
+            database: found.database,
+            path: Some(path),
+            mount_point,
+            timeout,
+            application,
+        }))
     }
 
     /// Returns a client for the cluster that the options name. What they leave open is taken from `reported`.
@@ -196,25 +226,56 @@ impl RunArguments {
 
     /// Runs the application under the lock. `libraries` is empty if nothing is preloaded. Returns only if the
     /// setup fails, with the reason.
-    fn run_locked(&self, wanted: &LockSettings, libraries: &Path) -> anyhow::Error {
-        if let Some(tool) = launch::daemon_client(&self.command) {
-            print_warning(&format!(
-                "{tool} may start the program through a daemon. `dqlite run` cannot kill such a program, so \
-                 it would keep running after the loss of the lock. Put `dqlite run --lock` inside the \
-                 container or unit, directly before the program"
-            ));
-        }
-        if launch::hides_token(&self.command) {
-            print_warning(
-                "a program in a sandbox without DQLITE_LOCK_TOKEN is not fenced on a link. Pass that \
-                 variable on, or use a mount",
+    fn run_locked(&self, wanted: LockSettings, libraries: &Path) -> Result<Infallible> {
+        if let Some(tool) = launch::daemon_client(&self.command).filter(|_| !self.if_holder) {
+            bail!(
+                "{tool} may start it through a daemon. `dqlite run` cannot kill such a program, so it would \
+                 keep running after the loss of the lock. Put `dqlite run` inside the container or unit, \
+                 directly before the program. If {tool} starts nothing that lasts, call it from a script"
             );
         }
-        // The application must not inherit the variables that stand for `--lock` and `--lock-for`. Otherwise
-        // a `dqlite run` that the application starts would wait for the lock that this process holds.
-        inherited::remove_variable("DQLITE_LOCK");
-        inherited::remove_variable("DQLITE_LOCK_FOR");
-        let Err(error) = supervisor::run(wanted, libraries, &self.command);
-        anyhow!(error).context("cannot supervise the program")
+        if launch::hides_token(&self.command) {
+            bail!("a program in a sandbox without DQLITE_LOCK_TOKEN is not fenced. Pass that variable on");
+        }
+        if self.application.before_start.is_some() || self.application.health.is_some() {
+            launch::check(SHELL.as_ref())
+                .with_context(|| format!("--before-start and --health need {SHELL}"))?;
+        }
+        if let Some(problem) = mount_watch::unfenced_mount(wanted.mount_point.as_deref()) {
+            bail!(problem);
+        }
+        if self.if_holder {
+            return self.run_job(wanted, libraries);
+        }
+        supervisor::run(&wanted, libraries, &self.command).map_err(Into::into)
+    }
+
+    /// Replaces this process with the job of `--if-holder`, or exits if the job must not run here.
+    fn run_job(&self, wanted: LockSettings, libraries: &Path) -> Result<Infallible> {
+        let LockSettings { client, database, path, application, .. } = wanted;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let found = runtime.block_on(job::local_holder(&client, &database));
+        // This ends the runtime's threads, so that the environment can be changed.
+        drop((client, runtime));
+        let holder = match found {
+            Ok(Ok(holder)) => holder,
+            Ok(Err(reason)) => {
+                eprintln!("{}: skipped the job: {reason}", program_name());
+                process::exit(0);
+            }
+            Err(error) => {
+                failed(
+                    false,
+                    &format!("the job was not run: cannot read the lock: {}", explain_read(&error)),
+                );
+                process::exit(LOST_EXIT_CODE);
+            }
+        };
+        fencing::export_token(holder, &database)?;
+        application.export(path.as_deref())?;
+        if libraries.is_absolute() {
+            inherited::set_variables(&preloading(libraries)?);
+        }
+        Err(inherited::exec(Command::new(&self.command[0]).args(&self.command[1..])).into())
     }
 }

@@ -80,41 +80,59 @@ pub fn spawn(command: &mut Command) -> io::Result<Child> {
     restoring(command).spawn()
 }
 
-/// Prepares this process to start `command` as a child and to wait for it. The process must have no other
-/// thread.
-///
-/// In this process, all signals are blocked, and SIGCHLD gets its default action, because children cannot be
-/// waited for while SIGCHLD is ignored. `command` is set up so that the child:
-///
-/// * starts with the signal mask and the SIGCHLD action that this process had before the call;
-/// * finds its own process ID in each of the [`PID_VARIABLES`] that named the parent of this process, so that
-///   the child can use the sockets and the watchdog that systemd gave to `dqlite run`;
-/// * gets SIGKILL when this process dies.
-pub fn become_supervisor(command: &mut Command) -> io::Result<()> {
-    let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
-    // SAFETY: this installs no handler.
-    let on_child = unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
-    let mut renewed = PID_VARIABLES.to_vec();
-    renewed.retain(|name| env::var(&*name.to_string_lossy()) == Ok(parent_id().to_string()));
-    // Newer releases of systemd also identify the process by this variable, which would be wrong for the
-    // child. The variable is optional, so it can be removed.
-    remove_variable("LISTEN_PIDFDID");
-    let undo = move || {
-        let own = CString::new(process::id().to_string())?;
-        for name in &renewed {
-            // SAFETY: both arguments are C strings, and the process has one thread. `env::set_var` cannot be
-            // used here, because it would wait for a lock that `spawn` holds.
-            unsafe { libc::setenv(name.as_ptr(), own.as_ptr(), 1) };
-        }
-        set_parent_process_death_signal(Some(Signal::KILL))?;
-        // SAFETY: a process has no signal handlers after `exec`, so `on_child` is `SIG_DFL` or `SIG_IGN`.
-        unsafe { libc::signal(libc::SIGCHLD, on_child) };
-        Ok(mask.thread_set_mask()?)
-    };
-    // SAFETY: the process has no other thread that could hold a lock at the fork, so `undo` may call any
-    // function.
-    unsafe { command.pre_exec(undo) };
-    Ok(())
+/// The signal settings that a process had before it became the supervisor of an application.
+#[derive(Clone, Copy)]
+pub struct Supervisor {
+    mask: SigSet,
+    on_child: libc::sighandler_t,
+}
+
+impl Supervisor {
+    /// Prepares this process to start children and to wait for them. The process must have no other thread.
+    ///
+    /// All signals are blocked, and SIGCHLD gets its default action, because children cannot be waited for
+    /// while SIGCHLD is ignored.
+    pub fn take_over() -> io::Result<Supervisor> {
+        let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+        // SAFETY: this installs no handler.
+        let on_child = unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
+        // Newer releases of systemd also identify the process by this variable, which would be wrong for the
+        // child. The variable is optional, so it can be removed.
+        remove_variable("LISTEN_PIDFDID");
+        Ok(Supervisor { mask, on_child })
+    }
+
+    /// Works like [`spawn`], and sets the child up so that it:
+    ///
+    /// * starts with the signal mask and the SIGCHLD action that this process had originally;
+    /// * finds its own process ID in each of the [`PID_VARIABLES`] that named the parent of this process, so
+    ///   that the child can use the sockets and the watchdog that systemd gave to `dqlite run`;
+    /// * gets SIGKILL when this process dies.
+    pub fn spawn(self, command: &mut Command) -> io::Result<Child> {
+        let mut renewed = PID_VARIABLES.to_vec();
+        renewed.retain(|name| env::var(&*name.to_string_lossy()) == Ok(parent_id().to_string()));
+        let undo = move || {
+            let own = CString::new(process::id().to_string())?;
+            for name in &renewed {
+                // SAFETY: both arguments are C strings, and the process has one thread. `env::set_var` cannot
+                // be used here, because it would wait for a lock that `spawn` holds.
+                unsafe { libc::setenv(name.as_ptr(), own.as_ptr(), 1) };
+            }
+            set_parent_process_death_signal(Some(Signal::KILL))?;
+            // SAFETY: a process has no signal handlers after `exec`, so `on_child` is `SIG_DFL` or `SIG_IGN`.
+            unsafe { libc::signal(libc::SIGCHLD, self.on_child) };
+            Ok(self.mask.thread_set_mask()?)
+        };
+        // SAFETY: the process has no other thread that could hold a lock at the fork, so `undo` may call any
+        // function.
+        spawn(unsafe { command.pre_exec(undo) })
+    }
+}
+
+/// Makes `command` start with no signal blocked. The process may have other threads.
+pub fn with_signals_unblocked(command: &mut Command) -> &mut Command {
+    // SAFETY: setting the signal mask is async-signal-safe.
+    unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) }
 }
 
 /// Forks this process. Returns the child's ID in the parent, and `None` in the child. The process must have

@@ -9,9 +9,9 @@
 //! * The executable is missing, or lacks execute permission. This is an error ([`check`]).
 //! * The command, for example `docker run`, only asks a daemon to start the real application. Killing that
 //!   command would leave the application running without the lock. [`daemon_client`] recognises well-known
-//!   commands of this kind by name, and `dqlite run` prints a warning.
+//!   commands of this kind by name, and `dqlite run` refuses them.
 //! * The command starts a sandbox with an empty environment, in which the application cannot find the fencing
-//!   token of the lock. [`hides_token`] recognises well-known forms, and `dqlite run` prints a warning.
+//!   token of the lock. [`hides_token`] recognises well-known forms, and `dqlite run` refuses them.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};

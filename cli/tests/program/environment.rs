@@ -139,7 +139,6 @@ fn an_option_without_effect_is_an_error_but_its_variable_is_not() {
             "servers=127.0.0.1:1 timeout=1 sql piece-pages=2 quick",
         ),
         (format!("load {CLUSTER} app /dev/null/f --sql"), "piece-pages=2"),
-        (format!("link {CLUSTER} app /dev/null/f -p copies=warn"), "refuse-copies"),
         (
             "mount --check /dev/null/d".into(),
             "servers=127.0.0.1:1 parameter=lease=0 owner=0 mode=600 allow-other allow-remove=a link=/f=a \

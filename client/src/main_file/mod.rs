@@ -192,11 +192,27 @@ impl MainFile {
     ///
     /// Any error other than a busy error makes the whole transaction fail.
     pub fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
-        self.read_pages(offset, buffer).inspect_err(|error| {
-            if !is_busy(error) {
-                self.fail(error);
+        self.read_patiently(offset, buffer, |_| false)
+    }
+
+    /// Works like [`MainFile::read`]. But whenever the cluster has not served a page within the timeout,
+    /// passes the error to `keeps_waiting`, and tries again if that returns true.
+    pub fn read_patiently(
+        &mut self,
+        offset: u64,
+        buffer: &mut [u8],
+        keeps_waiting: impl Fn(&Error) -> bool,
+    ) -> Result<bool, Error> {
+        loop {
+            match self.read_pages(offset, buffer) {
+                Err(error) if self.view.is_some() && error.is_timeout() && keeps_waiting(&error) => {}
+                Err(error) if !is_busy(&error) => {
+                    self.fail(&error);
+                    return Err(error);
+                }
+                read => return read,
             }
-        })
+        }
     }
 
     fn read_pages(&mut self, mut offset: u64, mut buffer: &mut [u8]) -> Result<bool, Error> {

@@ -60,3 +60,14 @@ impl Error {
         Error { code, message: format!("database {database:?}: {message}") }
     }
 }
+
+/// The phrases by which a message says that a request has reached its timeout.
+pub(super) const NO_LEADER: &str = "no leader has answered";
+pub(super) const LEADER_REFUSES: &str = "the leader has refused";
+
+impl Error {
+    /// Returns whether a request was retried until its timeout, and may still succeed later.
+    pub(crate) fn is_timeout(&self) -> bool {
+        [NO_LEADER, LEADER_REFUSES].iter().any(|phrase| self.message.contains(phrase))
+    }
+}

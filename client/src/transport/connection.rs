@@ -268,7 +268,8 @@ impl ServerConnection {
             runs_batches: true,
         };
         let open = Request::Open { name, flags: 0, vfs: Bytes::new() };
-        match self.call_both(&open, &Request::Options { options, last_insert_id }).await? {
+        let token = super::fencing::token_for(database);
+        match self.call_both(&open, &Request::Options { options, last_insert_id, token }).await? {
             Response::Db { id: 0 } => {}
             other => return Err(RoundTripError::unexpected(&other)),
         }

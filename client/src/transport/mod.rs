@@ -5,6 +5,7 @@
 //!
 //! * `connection` speaks the client protocol, and caches prepared statements.
 //! * `dial` opens the byte stream, with TCP, TLS or a connect callback that the application supplies.
+//! * `fencing` finds the token that a process under `dqlite run --lock` sends.
 //! * `waiting` serves synchronous callers, such as the C API. It waits for a response in a blocking read,
 //!   which needs fewer system calls than waiting through the async runtime.
 //! * `seen_index` tracks the highest log index that the client has seen, so that reads from followers never
@@ -14,6 +15,7 @@
 mod clock;
 mod connection;
 mod dial;
+mod fencing;
 mod seen_index;
 mod waiting;
 

@@ -43,7 +43,7 @@ type Find = unsafe extern "C" fn(*const c_char) -> *mut Sqlite3Vfs;
 type Register = unsafe extern "C" fn(*mut Sqlite3Vfs, c_int) -> c_int;
 type Parameter = unsafe extern "C" fn(*const c_char, *const c_char) -> *const c_char;
 type ExtensionInit = unsafe extern "C" fn(*mut c_void, *mut *mut c_char, *const c_void) -> c_int;
-type ReportLocalFile = unsafe extern "C" fn(*const c_char);
+type ReportLocalFile = unsafe extern "C" fn(*const c_char) -> bool;
 
 /// State of one copy of SQLite in which the stubs are installed.
 struct StubbedSqlite {
@@ -53,7 +53,8 @@ struct StubbedSqlite {
     named: *mut Sqlite3Vfs,
     /// This copy's `sqlite3_uri_parameter`.
     parameter: Parameter,
-    /// The function of `vfs.so` that tells `dqlite run --lock` of a local database.
+    /// The function of `vfs.so` that tells `dqlite run --lock` of a local database, and returns whether the
+    /// extension must open that database.
     report_local_file: Option<ReportLocalFile>,
 }
 
@@ -222,7 +223,8 @@ unsafe extern "C" fn full_path(
 }
 
 /// Stub for `xOpen`. Starts the extension if the URI asks for a cluster, if the file is a link file, or if
-/// the path has the hidden record that `dqlite link` writes next to a link file.
+/// the path has the hidden record that `dqlite link` writes next to a link file. Under
+/// `dqlite run --lock`, also starts it for a local file beside a link.
 unsafe extern "C" fn open(
     vfs: *mut Sqlite3Vfs,
     path: *const c_char,
@@ -255,11 +257,11 @@ unsafe extern "C" fn open(
         }
         // SAFETY: the file is open.
         if !unsafe { Sqlite3File::read_start(file, &mut start) } || !link_file::is_link(&start) {
-            if let Some(report) = sqlite.state.report_local_file.filter(|_| flags & OPEN_READWRITE != 0) {
-                // SAFETY: `path` is a C string.
-                unsafe { report(path) };
+            let report = sqlite.state.report_local_file.filter(|_| flags & OPEN_READWRITE != 0);
+            // SAFETY: `path` is a C string.
+            if !report.is_some_and(|report| unsafe { report(path) }) {
+                return OK;
             }
-            return OK;
         }
         // SAFETY: `file` has been passed to `xOpen`.
         unsafe { Sqlite3File::close(file) };

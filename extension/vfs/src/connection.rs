@@ -64,9 +64,9 @@ pub struct ExtensionConnection {
     /// The name of the database, if the application opened it without the right to create it. Cleared once
     /// the database has been seen to exist.
     pub must_exist: Option<String>,
-    /// A warning to print at the first write, for a connection that was opened through a copy of a link file.
+    /// A warning to print at the first write, for a copy of a link file that has `copies=warn`.
     pub write_warning: Option<String>,
-    /// The reason with which writes fail, if that copy lies beside its original.
+    /// The reason with which writes fail, for any other copy of a link file.
     pub write_refusal: Option<String>,
     /// Path of the link file through which the database was opened. `None` if it was opened by URI.
     pub link_path: Option<PathBuf>,
@@ -271,7 +271,13 @@ impl ExtensionConnection {
     }
 
     /// Reads from the main file. Returns false for a short read, where the file ends before `buffer` is full.
-    pub fn read_database(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+    /// `keeps_waiting` decides whether a read that has reached its timeout is repeated.
+    pub fn read_database(
+        &mut self,
+        offset: u64,
+        buffer: &mut [u8],
+        keeps_waiting: impl Fn(&Error) -> bool,
+    ) -> Result<bool, Error> {
         if self.phase == TransactionPhase::Idle {
             return self.read_placeholder(offset, buffer);
         }
@@ -279,7 +285,7 @@ impl ExtensionConnection {
             self.main.fail(&error);
             return Err(error);
         }
-        self.main.read(offset, buffer)
+        self.main.read_patiently(offset, buffer, keeps_waiting)
     }
 
     /// Serves a read outside a transaction, with which SQLite learns the page size and the journal mode. Only
@@ -300,9 +306,14 @@ impl ExtensionConnection {
 
     /// Reads from the WAL. Older frames are not kept in memory, so their pages are read from the main file.
     /// Returns false if such a page is past the end of the database.
-    pub fn read_wal(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+    pub fn read_wal(
+        &mut self,
+        offset: u64,
+        buffer: &mut [u8],
+        keeps_waiting: impl Fn(&Error) -> bool,
+    ) -> Result<bool, Error> {
         match self.wal.read(offset, buffer).inspect_err(|error| self.main.fail(error))? {
-            Some(number) => self.read_database(page_offset(number), buffer),
+            Some(number) => self.read_database(page_offset(number), buffer, keeps_waiting),
             None => Ok(true),
         }
     }

@@ -16,6 +16,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use dqlite_client::local_files::LocalFileRules;
 use dqlite_client::pages::{FencingToken, PageSession, UriOptions};
 use dqlite_protocol::lock_database::lock_database_of;
 use dqlite_protocol::token_search::{self, TokenSearch, TokenSearchError};
@@ -24,6 +25,9 @@ use crate::link_file::Uri;
 
 /// The result of the first search for the token that has not failed.
 static FOUND: OnceLock<TokenSearch> = OnceLock::new();
+
+/// The rules for local files that `dqlite run --lock` had put into the initial environment.
+static LOCAL_FILE_RULES: OnceLock<LocalFileRules> = OnceLock::new();
 
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -34,7 +38,15 @@ extern "C" fn remember_token() {
         if token_search::in_own_environment().is_some() {
             let _ = own_token();
         }
+        if let Some(rules) = LocalFileRules::inherited() {
+            let _ = LOCAL_FILE_RULES.set(rules);
+        }
     });
+}
+
+/// Returns which local files the application may write, if it runs under a lock.
+pub fn local_file_rules() -> Option<&'static LocalFileRules> {
+    LOCAL_FILE_RULES.get()
 }
 
 /// Returns the fencing token of this process. A failed search is repeated by the next call, because its cause

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use std::{ptr, slice};
 
 use dqlite_client::main_file::codes::{IOERR_READ, IOERR_WRITE, UNKNOWN, is_contention};
@@ -37,28 +38,31 @@ use crate::link_file::VFS_NAME;
 /// The phrase by which a commit's error message states that the transaction was definitely not committed.
 const NOT_COMMITTED: &str = "nothing was committed";
 
-const LOCK_SHARED: c_int = 1;
+/// Pause before a read is repeated while the cluster is unreachable.
+const OUTAGE_BACKOFF: Duration = Duration::from_millis(300);
+
+pub const LOCK_SHARED: c_int = 1;
 const LOCK_EXCLUSIVE: c_int = 4;
 /// `SQLITE_IOCAP_POWERSAFE_OVERWRITE`. Without this flag, SQLite would pad the WAL to a sector boundary by
 /// repeating the commit frame.
 const IOCAP_POWERSAFE_OVERWRITE: c_int = 0x1000;
 
-const INDEX_UNLOCK_SHARED: c_int = 1 | 4;
+pub const INDEX_UNLOCK_SHARED: c_int = 1 | 4;
 const INDEX_UNLOCK_EXCLUSIVE: c_int = 1 | 8;
-const INDEX_LOCK_SHARED: c_int = 2 | 4;
-const INDEX_LOCK_EXCLUSIVE: c_int = 2 | 8;
-const WRITE_LOCK: c_int = 0;
-const FIRST_READ_LOCK: c_int = 3;
+pub const INDEX_LOCK_SHARED: c_int = 2 | 4;
+pub const INDEX_LOCK_EXCLUSIVE: c_int = 2 | 8;
+pub const WRITE_LOCK: c_int = 0;
+pub const FIRST_READ_LOCK: c_int = 3;
 
 const CONTROL_SIZE_HINT: c_int = 5;
 const CONTROL_CHUNK_SIZE: c_int = 6;
 const CONTROL_PERSIST_WAL: c_int = 10;
 const CONTROL_VFS_NAME: c_int = 12;
-const CONTROL_PRAGMA: c_int = 14;
+pub const CONTROL_PRAGMA: c_int = 14;
 const CONTROL_MMAP_SIZE: c_int = 18;
 const CONTROL_HAS_MOVED: c_int = 20;
 const CONTROL_COMMIT_PHASE_TWO: c_int = 22;
-const CONTROL_OWNER: c_int = 30;
+pub const CONTROL_OWNER: c_int = 30;
 
 /// The state of one open database. The main file owns it, and the WAL borrows it.
 struct OpenClusterDatabase {
@@ -94,6 +98,23 @@ impl OpenClusterDatabase {
     fn owner(&self) -> Option<*mut c_void> {
         // SAFETY: `self.owner` is null, or points to a variable that lives as long as the file.
         unsafe { self.owner.as_ref() }.copied().filter(|owner| !owner.is_null())
+    }
+
+    /// Returns the function that decides whether a read keeps waiting after its timeout. It does so within
+    /// `sqlite3_serialize`, which would ignore the error, and return a page of zeros.
+    fn patience(&self) -> impl Fn(&Error) -> bool + use<> {
+        let (routines, owner) = (self.routines, self.owner());
+        move |timeout| {
+            // SAFETY: the owner is open, because it is calling a method of this file.
+            let running = owner.map(|owner| unsafe { routines.running(owner) }).unwrap_or_default();
+            let is_serializing = running.iter().any(|statement| statement.is_serialization);
+            if is_serializing {
+                warn(&routines, &format!("sqlite3_serialize waits for the cluster: {}", timeout.message));
+                // A read can also fail without a wait.
+                std::thread::sleep(OUTAGE_BACKOFF);
+            }
+            is_serializing
+        }
     }
 
     /// Converts the result of a read to SQLite's result code.
@@ -339,7 +360,7 @@ unsafe extern "C" fn read_main(
     // SAFETY: SQLite passes a buffer of this length.
     let buffer = unsafe { slice::from_raw_parts_mut(buffer.cast(), length as usize) };
     let read = |database: &mut OpenClusterDatabase| {
-        let read = database.connection.read_database(offset as u64, buffer);
+        let read = database.connection.read_database(offset as u64, buffer, database.patience());
         database.finish_read(read)
     };
     // SAFETY: SQLite calls this method.
@@ -355,7 +376,7 @@ unsafe extern "C" fn read_wal(
     // SAFETY: SQLite passes a buffer of this length.
     let buffer = unsafe { slice::from_raw_parts_mut(buffer.cast(), length as usize) };
     let read = |database: &mut OpenClusterDatabase| {
-        let read = database.connection.read_wal(offset as u64, buffer);
+        let read = database.connection.read_wal(offset as u64, buffer, database.patience());
         database.finish_read(read)
     };
     // SAFETY: SQLite calls this method.

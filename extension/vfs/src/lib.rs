@@ -22,7 +22,8 @@
 //! | `file` | implements the `sqlite3_io_methods` of a database in a cluster |
 //! | `connection` | turns SQLite's locks and WAL writes into transactions of the page client |
 //! | `busy` | turns the sleeps of SQLite's busy handler into a fair wait for the write lock |
-//! | `lock_holder` | tells `dqlite run --lock` what is opened, and refuses local files in place of links |
+//! | `lock_holder` | tells `dqlite run --lock` what is opened |
+//! | `unreplicated` | refuses writes to local files beside a link, under `dqlite run --lock` |
 //! | `fencing` | finds the token with which the leader can refuse a former holder of `dqlite run --lock` |
 //! | `pragma` | classifies the pragmas that cannot work as they do on a local file |
 //! | `self_test` | checks at load time that this SQLite commits in a way that the extension recognizes |
@@ -49,6 +50,7 @@ mod process_hooks;
 mod routines;
 mod self_test;
 mod standard_error;
+mod unreplicated;
 mod vfs;
 
 use std::cell::Cell;
@@ -99,16 +101,18 @@ pub unsafe extern "C" fn sqlite3_vfs_init(
 }
 
 /// Lets `preload.so` report a local database that the application has opened for writing. `preload.so` does
-/// not start this extension for a process that opens only local files.
+/// not start this extension for a process that opens only local files, unless this function returns true,
+/// which means that the extension must open the file in order to refuse writes.
 ///
 /// # Safety
 ///
 /// `path` must be a C string.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn dqlite_vfs_report_local_file(path: *const c_char) {
+pub unsafe extern "C" fn dqlite_vfs_report_local_file(path: *const c_char) -> bool {
     // SAFETY: promised by the caller.
     let path = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes()));
     let _ = catch_unwind(|| lock_holder::report_local_file(path));
+    catch_unwind(|| unreplicated::needs_guard(path)).unwrap_or(true)
 }
 
 /// The body of both entry points. `sqlite3_vfs_init` cannot simply call `sqlite3_extension_init`, because the

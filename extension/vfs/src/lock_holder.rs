@@ -1,5 +1,4 @@
-//! Tells `dqlite run --lock` which databases the application opens, and keeps the application from writing
-//! to a local file in place of a link.
+//! Tells `dqlite run --lock` which databases the application opens.
 //!
 //! `dqlite run --lock` runs an application on one machine at a time, and another machine takes over with the
 //! data that is in the cluster. That fails if the application writes to a local file, or if it keeps the lock
@@ -7,7 +6,7 @@
 //!
 //! So this module sends a [`LinkReport`] for each link file, local file and database that the application
 //! opens, and for each open that fails. If the application opens a path whose link is gone already, this
-//! module also refuses the open, and asks `dqlite run` to end the application.
+//! module asks `dqlite run` to end the application.
 //! `cli/src/run/lock/link_watch.rs` is the other side.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -20,7 +19,6 @@ use dqlite_client::link_report::LinkReport;
 use dqlite_client::pages::FencingToken;
 
 use super::fencing::{known_token, own_token};
-use crate::link_file::record_path;
 
 /// Time for which a refused open waits for `dqlite run` to kill the process. Some applications react to an
 /// error by deleting the file, which may be the only copy of its data.
@@ -60,17 +58,12 @@ pub fn report_unopenable(database: &str, reason: &str) {
     }
 }
 
-/// Asks the `dqlite run` with `token` to end the application, because the link at `path` is gone. If the
-/// process survives, returns the reason with which the open must fail.
-pub fn refuse_local_file(token: &FencingToken, path: &Path) -> String {
+/// Asks the `dqlite run` with `token` to end the application, because the link at `path` is gone. Returns
+/// only if the process survives that.
+pub fn report_replaced(token: &FencingToken, path: &Path) {
     if send(token, &LinkReport::Replaced(path.into())) {
         std::thread::sleep(KILL_WAIT);
     }
-    format!(
-        "its link to a cluster was replaced or removed, and a program under `dqlite run --lock` must not \
-         write to a local file in its place. To use the file without replication, remove {}",
-        record_path(path).display()
-    )
 }
 
 /// Sends a report unless one with the same `key` was sent recently. Many applications open the same files for

@@ -20,6 +20,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use dqlite_client::link_target::{self, HiddenLinkFile, Link};
+use dqlite_client::local_files::is_on_fuse;
 use dqlite_client::main_file::{Error, error};
 use dqlite_client::pages::{FencingToken, PageSession, UriOptions};
 
@@ -31,7 +32,7 @@ use super::connection::ExtensionConnection;
 use super::diagnostics::{report, warn};
 use super::fencing::{MissingToken, own_token};
 use super::routines::Routines;
-use super::{file, lock_holder, memory};
+use super::{file, lock_holder, memory, unreplicated};
 use crate::link_file::{self, LINK_BYTES_MAX, START_BYTES, Uri, VFS_NAME};
 
 /// URI parameters that make SQLite skip locking. They are switched off for a database in a cluster, because a
@@ -147,13 +148,11 @@ impl Opening {
             _ => PathContent::Other,
         };
         if !matches!(content, PathContent::Link(_)) && may_be_new {
-            if let Some(alias) = alias {
-                self.report_if_former_link(alias);
-            }
-            if code == OK && flags & OPEN_READWRITE != 0 {
-                lock_holder::report_local_file(path);
-            }
-            return Ok(code);
+            return if code == OK && flags & OPEN_READWRITE != 0 {
+                self.admit_local(path, alias)
+            } else {
+                Ok(code)
+            };
         }
         let is_local = match content {
             PathContent::Link(_) => false,
@@ -205,15 +204,23 @@ impl Opening {
         self.open_cluster(link, flags | OPEN_CREATE, c_path)
     }
 
-    /// Tells `dqlite run --lock` if a symbolic link has taken the place of a link file at `alias`. The open
-    /// is not refused here, because the symbolic link may lead into a mount, which `dqlite run` finds out.
-    fn report_if_former_link(&self, alias: &Path) {
-        if !matches!(HiddenLinkFile::beside(alias), HiddenLinkFile::Record(_)) {
-            return;
+    /// Finishes opening the local database at `path`, which is open for writing. Fails if the application has
+    /// reached it through a symbolic link at `alias` that has taken the place of a link file, unless that
+    /// symbolic link may lead into a mount.
+    fn admit_local(&self, path: &Path, alias: Option<&Path>) -> Result<c_int, Error> {
+        let is_former_link =
+            |alias: &&Path| matches!(HiddenLinkFile::beside(alias), HiddenLinkFile::Record(_));
+        if let Some(alias) = alias.filter(is_former_link).filter(|_| !is_on_fuse(path)) {
+            // SAFETY: `self.file` has been passed to SQLite's `xOpen`.
+            unsafe { Sqlite3File::close(self.file) };
+            return self.open_replaced_link(alias);
         }
-        if let Some(token) = self.token_of_writer() {
-            lock_holder::report_link(&token, alias, None);
+        lock_holder::report_local_file(path);
+        if unreplicated::needs_guard(path) {
+            // SAFETY: SQLite's `xOpen` has just opened `self.file`.
+            unsafe { unreplicated::guard(self.routines, path, self.file) };
         }
+        Ok(OK)
     }
 
     /// Returns the fencing token, if a process under `dqlite run --lock` opens the file for writing.
@@ -221,15 +228,18 @@ impl Opening {
         if self.flags & OPEN_READWRITE == 0 { None } else { own_token().unwrap_or_default() }
     }
 
-    /// Opens a local database at a path that has been a link, with a warning. Under `dqlite run --lock`, such
-    /// a database can only be opened for reading.
+    /// Opens a local database at a path that has been a link. It can only be opened for reading, with a
+    /// warning.
     fn open_replaced_link(&self, path: &Path) -> Result<c_int, Error> {
-        if let Some(token) = self.token_of_writer() {
-            return Err(error(CANTOPEN, lock_holder::refuse_local_file(&token, path)));
+        if self.flags & OPEN_READWRITE != 0 {
+            if let Some(token) = self.token_of_writer() {
+                lock_holder::report_replaced(&token, path);
+            }
+            return Err(error(CANTOPEN, link_target::replaced(path)));
         }
         let (code, _) = self.open_local(self.flags);
         if code == OK {
-            warn(&self.routines, &link_target::replaced(path));
+            warn(&self.routines, &format!("{}: {}", path.display(), link_target::replaced(path)));
         }
         Ok(code)
     }

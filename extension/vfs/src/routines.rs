@@ -9,6 +9,8 @@
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr;
 
+use dqlite_protocol::sql_tokens::{SqlToken, next_token};
+
 use super::c_types::{OK, OPEN_CREATE, OPEN_PRIVATECACHE, OPEN_READWRITE, Sqlite3Vfs};
 
 /// The oldest SQLite version that the extension is tested with and accepts.
@@ -56,6 +58,10 @@ pub struct ActiveStatement {
     /// Whether the statement may be a query that SQLite runs internally on the `main` database. Such a query
     /// contains the word `main`, or has no SQL text.
     pub may_be_internal: bool,
+    /// Whether this is the statement that `sqlite3_serialize` keeps running while it copies the pages.
+    pub is_serialization: bool,
+    /// Whether the statement is `VACUUM`, or a pragma for the journal. These write, but add no data.
+    pub is_maintenance: bool,
 }
 
 /// Allocates strings that SQLite will free. Wraps `sqlite3_mprintf`, which every SQLite version has, so that
@@ -344,6 +350,12 @@ impl Routines {
                 is_check: sql.contains("integrity_check") || sql.contains("quick_check"),
                 may_be_internal: sql.is_empty()
                     || sql.split(|c: char| !c.is_alphanumeric()).any(|word| word == "main"),
+                is_serialization: sql.starts_with("pragma \"") && sql.ends_with("\".page_count"),
+                is_maintenance: match next_token(&mut sql.as_bytes()).map(SqlToken::text) {
+                    Some(b"vacuum") => true,
+                    Some(b"pragma") => sql.contains("journal_mode") || sql.contains("wal_checkpoint"),
+                    _ => false,
+                },
             });
         }
     }

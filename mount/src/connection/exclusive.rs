@@ -11,7 +11,8 @@
 //!
 //! The write lock can still be lost, for example when the leader changes, and another client may then write.
 //! That cannot corrupt the database: each commit names the state on which it is based, and the leader refuses
-//! the commit if the database has changed since.
+//! the commit if the database has changed since. But SQLite would read outdated rows from its cache, so
+//! the connection breaks, and the mount kills a program that does not close it.
 //!
 //! [mount]: ../../../docs/internals/glossary.md#mount
 

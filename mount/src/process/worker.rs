@@ -145,7 +145,7 @@ fn start(
 }
 
 /// Periodically takes the write locks again that connections have lost because the worker or the leader has
-/// changed. Never returns.
+/// changed. Also ends the programs that cannot go on without their lock. Never returns.
 fn renew_locks(file_system: &FileSystem) {
     loop {
         let writers = file_system.directory.writers();
@@ -163,6 +163,9 @@ fn renew_locks(file_system: &FileSystem) {
             }
         });
         drop(writers);
+        for open in file_system.directory.broken() {
+            open.end_outdated_reader();
+        }
         thread::sleep(RENEWAL_PERIOD);
     }
 }

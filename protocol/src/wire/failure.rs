@@ -147,7 +147,7 @@ failures! {
     /// transaction was committed.
     VERSION_OLD = BUSY_SNAPSHOT, "database is locked: another client has written since this transaction \
         began: roll it back, repeat it";
-    /// LOCK, COMMIT or PART carries the fencing token of a former holder of `dqlite run --lock`.
+    /// A write comes with the fencing token of a former holder of `dqlite run --lock`.
     FENCED = BUSY_SNAPSHOT, "database is locked: this program has lost the lock of dqlite run, and may not \
         write any more";
     /// A page client's READ names a version that the node does not have.

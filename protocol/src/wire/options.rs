@@ -13,7 +13,7 @@
 //!
 //! ```text
 //! message           type  body
-//! request OPTIONS   16    u64 format = "options\0", u64 wanted flags, i64 last insert id
+//! request OPTIONS   16    u64 format = "options\0", u64 wanted flags, i64 last insert id, fencing token
 //! request PATIENCE  16    u64 format = "patience", u64 milliseconds
 //! response OPTIONS  129   u64 flags that are in force
 //! response STATE    130   i64 last insert id, u64 rows affected, u64 flags (bit 0: a transaction is open)
@@ -24,7 +24,8 @@
 //! open, and the row id of its last INSERT.
 //!
 //! A client that reconnects gets a new SQLite connection. The client therefore sends its last insert id in
-//! OPTIONS, so that `last_insert_rowid()` keeps its value.
+//! OPTIONS, so that `last_insert_rowid()` keeps its value. Only a client that runs under `dqlite run --lock`
+//! sends a [fencing token](super::token).
 //!
 //! PATIENCE limits how long each later request may wait for other writers to release the write lock. A client
 //! that times out cannot know whether its write was executed. So the client sets the limit below its own

@@ -89,7 +89,9 @@ mod tests {
     #[test]
     fn a_request_with_a_program_is_the_same_request_for_those_who_ignore_it() {
         let mut out = BytesMut::from("earlier!");
-        Request::Options { options: ProtocolOptions::default(), last_insert_id: 7 }.encode(&mut out).unwrap();
+        Request::Options { options: ProtocolOptions::default(), last_insert_id: 7, token: None }
+            .encode(&mut out)
+            .unwrap();
         let plain = out[16..].to_vec();
         Program::new(4711, &[b'x'; 100]).append(&mut out, 8);
         let header = FrameHeader::decode(out[8..16].try_into().unwrap());

@@ -66,6 +66,7 @@ use super::options::{OPTIONS_FORMAT, PATIENCE_FORMAT, ProtocolOptions};
 use super::outcome::{OUTCOME_FORMAT, OutcomeRequest};
 use super::pages::{PageRequest, is_damaged_commit};
 use super::reads::{AGE_FORMAT, INDEX_FORMAT, LOCAL_FORMAT, ReadRequest};
+use super::token::FencingToken;
 use super::tuple::{self, Schema, TooManyParams, WireParams, WireValue};
 use crate::cluster_id::record::IdRecord;
 use crate::codec::{Reader, Truncated, Writer};
@@ -340,6 +341,8 @@ pub enum Request {
         options: ProtocolOptions,
         /// Row id of the client's last INSERT on an earlier connection, or 0.
         last_insert_id: i64,
+        /// The fencing token, if the client runs under `dqlite run --lock`.
+        token: Option<FencingToken>,
     },
     /// PATIENCE, which sets the lock timeout for later requests; see [`super::options`].
     Patience {
@@ -613,10 +616,11 @@ impl Request {
                 out.put_u64_le(PATIENCE_FORMAT);
                 out.put_u64_le((*wait_ms).into());
             }
-            Request::Options { options, last_insert_id } => {
+            Request::Options { options, last_insert_id, token } => {
                 out.put_u64_le(OPTIONS_FORMAT);
                 out.put_u64_le(options.bits());
                 out.put_i64_le(*last_insert_id);
+                FencingToken::encode(token.as_ref(), out);
             }
         }
         Ok(())
@@ -688,6 +692,7 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
             OPTIONS_FORMAT => Request::Options {
                 options: ProtocolOptions::from_bits(body.u64()?),
                 last_insert_id: body.u64()? as i64,
+                token: FencingToken::decode(body)?,
             },
             OUTCOME_FORMAT => Request::Outcome(OutcomeRequest::decode(body)?),
             format @ (LOCAL_FORMAT | AGE_FORMAT | INDEX_FORMAT) => {

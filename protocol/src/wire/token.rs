@@ -9,8 +9,7 @@
 //! `dqlite run` identifies itself by a random number. The token consists of that number and the name of the
 //! locked database, and reaches the application in an environment variable, as a text such as `77:shop`.
 //!
-//! The token protects only the writes of [page clients], which run their own SQLite and exchange database
-//! pages with the cluster. Clients that send SQL are not fenced. A page client encodes the token as follows:
+//! A client encodes the token as follows:
 //!
 //! ```text
 //! u64    marker: the 8 ASCII bytes "fencetok", read as a big-endian number
@@ -18,15 +17,17 @@
 //! text   name of the locked database
 //! ```
 //!
-//! These bytes are appended to the requests that take a database's write lock (LOCK), commit pages (COMMIT),
-//! or upload a part of a large commit (PART); see [`super::pages`]. They are also appended to the request
-//! [KEEP](super::keep), which can reserve the write lock for the time after a failover. Servers that do not
-//! know tokens ignore the additional bytes.
+//! A client that sends SQL appends these bytes to [OPTIONS](super::options), once for each connection.
+//! [Page clients] run their own SQLite and exchange database pages with the cluster. They append the bytes to
+//! the requests that take a database's write lock (LOCK), commit pages (COMMIT), or upload a part of a large
+//! commit (PART); see [`super::pages`]. They also append them to the request [KEEP](super::keep), which can
+//! reserve the write lock for the time after a failover. Servers that do not know tokens ignore the
+//! additional bytes.
 //!
 //! Locks can be nested, as in `dqlite run --lock a -- dqlite run --lock b -- APPLICATION`. The three fields
 //! are then repeated for each lock, innermost first, and the loss of any lock fences the application.
 //!
-//! [page clients]: ../../../docs/internals/glossary.md#page-client
+//! [Page clients]: ../../../docs/internals/glossary.md#page-client
 
 use std::fmt;
 use std::sync::Arc;

@@ -63,6 +63,7 @@ use super::connection::totals::{Totals, WriteLockTime};
 use super::connection::wait_pragma::{PLACEHOLDER_SQL, WaitPragma};
 use super::fairness::budget::{Budget, ClientWatch};
 use super::fairness::turns::{Stopped, blocking_runtime};
+use super::fencing::TokenAdmission;
 use super::lane::LaneGuard;
 use super::quiet_moment::CountedTransaction;
 use super::registry::{ReplicatedDatabase, SchemaDefinitions};
@@ -76,6 +77,7 @@ use crate::wire::failure;
 use crate::wire::outcome::Receipt;
 use crate::wire::response::ExecResult;
 use crate::wire::result_code::{CANTOPEN, INTERRUPT};
+use crate::wire::token::FencingToken;
 use crate::wire::tuple::{WireParams, WireValue};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -222,6 +224,9 @@ pub struct DatabaseConnection {
     max_wait: Option<Duration>,
     /// The ids of the requests, if the client wants to be able to ask for the outcome of a lost reply.
     ids: Option<proposing::RequestIds>,
+    /// The client's fencing token, and its registration since the first write; see [`super::fencing`].
+    token: Option<FencingToken>,
+    admission: Option<Arc<TokenAdmission>>,
     /// Set if this is a read-only connection that may also run on a follower.
     local: Option<follower_reads::Local>,
 }
@@ -293,6 +298,8 @@ impl DatabaseConnection {
             is_read_only: false,
             max_wait: None,
             ids: None,
+            token: None,
+            admission: None,
             local: None,
         };
         // If a later step fails, `connection` is dropped, which also closes the database in the registry.

@@ -113,6 +113,7 @@ impl DatabaseConnection {
         let writers = if began_earlier { 0 } else { self.database.lane.waiting() };
         let (mut proposal, outcome) = Proposal::new(&self.database, transaction.id, self.void_count);
         proposal._registration = self.ids.as_ref().and_then(|ids| ids.registration.clone());
+        proposal._admission.clone_from(&self.admission);
         self.conditions.own = Some(outcome);
         self.conditions.proposals += 1;
         self.progress.count_pages(transaction.pages.len() + transaction.large_pages.len());

@@ -15,6 +15,7 @@ use crate::db::lane::{Busy, LaneGuard, LaneRequest};
 use crate::db::write_admission::enter_lane;
 use crate::db::{RequestFailure, RequestRefusal, RequestStage};
 use crate::wire::failure;
+use crate::wire::token::FencingToken;
 use std::time::Duration;
 
 impl DatabaseConnection {
@@ -22,6 +23,25 @@ impl DatabaseConnection {
     /// definite error before its own timeout expires.
     pub fn set_max_wait(&mut self, max_wait: Duration) {
         self.max_wait = Some(max_wait);
+    }
+
+    /// Sets the fencing token that later writes are checked against. A connection keeps its first token.
+    pub fn set_token(&mut self, token: Option<FencingToken>) {
+        self.token = self.token.take().or(token);
+    }
+
+    /// Fails if the client runs under a lock that has passed to another holder. The node must have applied
+    /// all entries of earlier leaders.
+    fn check_token(&mut self) -> Result<(), RequestFailure> {
+        let Some(token) = &self.token else { return Ok(()) };
+        if self.admission.is_none() {
+            self.admission = self.resources.registry.admit(token, &self.budget.client());
+        }
+        if self.resources.registry.is_fenced(token)? {
+            self.admission = None;
+            return Err(failure::FENCED.into());
+        }
+        Ok(())
     }
 
     /// Waits for the write lane and returns its guard. Also checks that the node can still accept this
@@ -87,6 +107,7 @@ impl DatabaseConnection {
             if budget.must_end() { Err(RequestFailure::interrupted()) } else { Ok(()) }
         };
         let entered = enter_lane(resources, database, progress, acquire, still_wanted).await?;
+        self.check_token()?;
         self.void_count = entered.void_count;
         self.request.is_confirmed |= entered.has_confirmed;
         Ok(entered.lane)

@@ -12,7 +12,6 @@ from cluster import PATIENCE_S, wait_for
 from instances import LOCK_LOST, Instance
 from logs import whole_lines
 
-LOCAL_WARNING = "writes to the local file"
 # Like a web server, it opens a connection for each request, and survives errors.
 SERVER = """
 import sqlite3, sys, time
@@ -47,28 +46,6 @@ def await_text(work, name, text):
 def write_sqlite_file(path):
     with closing(sqlite3.connect(path)) as db:
         db.execute("CREATE TABLE old (a)")
-
-
-def test_writes_to_a_local_file_are_named_unless_the_database_is_used(serve, dqlite, serve_requests, work):
-    servers = serve(1).servers
-    dqlite("link", "-s", servers, "app", "link.db")
-    write_sqlite_file(work / "old.db")
-
-    def output(script):
-        return dqlite("run", "-s", servers, "--lock", "app", "--", "sh", "-c", script)
-
-    write = "sqlite3 old.db 'INSERT INTO old VALUES (1)'"
-    assert LOCAL_WARNING not in output("sqlite3 old.db 'SELECT * FROM old'; echo text > other.txt")
-    assert f"{LOCAL_WARNING} {work}/old.db" in output(write)
-    assert LOCAL_WARNING not in output(f"{write}; sqlite3 link.db 'CREATE TABLE t (a)'")
-    assert LOCAL_WARNING not in output(f"{write}; sqlite3 'file:app?vfs=dqlite&servers={servers}' .tables")
-    # A program with SQLite built in sends no reports, and is found by its open files.
-    built_in = f'LD_PRELOAD= {sys.executable} -c "$0" new.db'
-    keeps_open = "import sqlite3, sys, time; db = sqlite3.connect(sys.argv[1]); db.execute('CREATE TABLE t (a)'); time.sleep(3)"
-    assert "new.db" in dqlite("run", "-s", servers, "--lock", "app", "--", "sh", "-c", built_in, keeps_open)
-    server = serve_requests("server", servers, "old.db")
-    await_text(work, "server", LOCAL_WARNING)
-    assert server.poll() is None
 
 
 @pytest.mark.parametrize(
@@ -127,7 +104,6 @@ def test_advice_spares_a_live_database_and_names_its_holder(serve, dqlite, run, 
     text = dqlite("link", *servers, "--move", "app", "old.db", code=1)
     assert text.index(in_use) < text.index("old.db aside") < text.index("--yes")
     for command in (
-        ["database", "drop", "app"],
         ["database", "reset", "app"],
         ["database", "copy", "other", "app"],
         ["restore", "--from-file=old.db", "--to-database=app"],
@@ -136,6 +112,7 @@ def test_advice_spares_a_live_database_and_names_its_holder(serve, dqlite, run, 
     ):
         text = dqlite(*command, *servers, code=1)
         assert text.index(in_use) < text.index("--yes") and f"(process {holder.process.pid})" in text, command
+    assert in_use in dqlite("database", "drop", "app", *servers, "--yes", code=1)
     assert dqlite(*servers, "app", "SELECT a FROM t") == "live\n"
     assert "in use" not in dqlite("database", "drop", "other", *servers, "--yes")
     warning, result = dqlite("database", "reset", "app", *servers, "--yes", "--json").splitlines()

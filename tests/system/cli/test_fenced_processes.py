@@ -63,11 +63,12 @@ class Site:
         self.run = run
         self.work = host.work
         self.mount = None
+        self.supervisor = host.program
         cluster.exec("CREATE TABLE t (author)", "app")
 
     def lock(self, name="app", program=None):
         options = ["-s", self.cluster.servers, "--lock", name, "--lock-timeout", "1h"]
-        return [program or self.host.program, "run", *options, "--"]
+        return [program or self.supervisor, "run", *options, "--"]
 
     def path(self, way, program=None):
         """Returns a path of `app` that all users can write. The directory of the test appears as /run."""
@@ -138,14 +139,14 @@ def test_a_process_that_cannot_find_a_token_is_warned_only_if_there_is_a_lock(si
 
 
 @LONG
-def test_a_sandbox_that_hides_the_token_gets_a_warning(site):
+def test_a_sandbox_that_hides_the_token_is_refused(site):
     sandbox = [*site.lock(), *SIDECAR, "--mount-proc"]
     assert site.host.output(*sandbox, "true") == ""
-    assert "is not fenced" in site.host.output(*sandbox, "env", "-i", "true")
+    assert "is not fenced" in site.host.refusal(*sandbox, "env", "-i", "true")
 
 
 @pytest.mark.parametrize("lost", ["outer", pytest.param("app", marks=LONG)])
-@pytest.mark.parametrize("way", ["link", pytest.param("mount", marks=LONG), pytest.param("sidecar", marks=LONG)])
+@pytest.mark.parametrize("way", ["link", pytest.param("mount", marks=LONG)])
 def test_the_loss_of_either_nested_lock_fences(site, way, lost):
     path = site.path(way)
     old = Program(site, *site.lock("outer"), *site.lock())
@@ -165,13 +166,14 @@ def test_a_saved_token_does_not_lock_out_the_program_of_a_new_holder(site):
     path = site.path("link")
     token = site.host.output(*site.lock(), "printenv", "DQLITE_LOCK_TOKEN")
     saved = ["env", f"DQLITE_LOCK_TOKEN={token}"]
-    assert Program(site, *saved, *site.lock("other")).insert(path, "above") is None
+    assert Program(site, *saved, *site.lock()).insert(path, "above") is None
+    site.cluster.exec("DELETE FROM holder", "app.lock_7f3a9c1e")
+    assert "would not fence it" in site.host.refusal(*saved, *site.lock("other"), "true")
     assert Program(site, *site.lock(), *saved).insert(path, "below") is None
 
 
-@pytest.mark.parametrize("way", ["mount", pytest.param("sidecar", marks=LONG)])
-def test_only_the_holder_removes_the_database(site, way):
-    path = site.path(way)
+def test_only_the_holder_removes_the_database(site):
+    path = site.path("mount")
     old = Program(site, *site.lock())
     with site.successor() as new:
         assert new.insert(path, "new") is None
@@ -179,25 +181,28 @@ def test_only_the_holder_removes_the_database(site, way):
         assert site.authors() == ["new"]
     assert REASON in site.mount.logged()
     assert old.process.wait(PATIENCE_S) == LOCK_LOST
-    # The kernel tells a sidecar of the former holder's end a moment later.
-    wait_for("the removal", lambda: new.do(f"os.remove('{path}')") is None)
+    assert "not permitted" in Program(site).do(f"os.remove('{path}')")
+    assert new.do(f"os.remove('{path}')") is None
     assert site.cluster.query("SELECT name FROM sqlite_master", "app") == []
 
 
-def test_a_sidecar_tells_the_new_connections_of_two_holders_apart(site):
+def test_a_program_cannot_use_a_sidecar_that_does_not_see_it(site):
     path = site.path("sidecar")
-    old = Program(site, *site.lock())
-    assert "shareProcessNamespace" in whole_lines(old.log)
-    site.check_fenced(old, path)
-    assert REASON in site.mount.logged() and "not fenced" not in site.mount.logged()
+    for command in [site.host.program, "run", "--lock-for", path, "true"], [*site.lock(), "echo", path]:
+        refusal = site.host.refusal(*command)
+        assert "the program was not started" in refusal and "shareProcessNamespace" in refusal
+    program = Program(site, *site.lock())
+    print(f"held = sqlite3.connect('{path}'); held.execute('SELECT * FROM t')", file=program.process.stdin, flush=True)
+    assert program.process.wait(PATIENCE_S) == LOCK_LOST
+    assert "cannot see the program" in whole_lines(program.log)
 
 
 @LONG
-def test_a_sidecar_that_starts_after_the_program_fences(site):
-    old = Program(site, *site.lock())
+def test_a_sidecar_tells_two_holders_of_the_last_release_apart(site, last_release):
+    site.supervisor = last_release().program
     path = site.path("sidecar")
-    wait_for("the announcement", lambda: "opened from here on" in whole_lines(old.log))
-    site.check_fenced(old, path)
+    site.check_fenced(Program(site, *site.lock()), path)
+    assert REASON in site.mount.logged() and "not fenced" not in site.mount.logged()
 
 
 @LONG

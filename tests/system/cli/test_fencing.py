@@ -11,8 +11,6 @@ from harness import PATIENCE
 from instances import LOCK_LOST, frozen
 
 LOCK_DATABASE = "app.lock_7f3a9c1e"
-# The mount cannot see its callers from there.
-SIDECAR = ["unshare", "--pid", "--fork", "--kill-child"]
 
 
 def supervisors(pool):
@@ -21,7 +19,7 @@ def supervisors(pool):
     return [pid, *map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())]
 
 
-@pytest.mark.parametrize("way", ["link", "mount", "exclusive", "sidecar"])
+@pytest.mark.parametrize("way", ["link", "mount", "exclusive"])
 def test_a_former_holder_neither_writes_nor_blocks(serve, mount_host, stage, dqlite, work, way):
     cluster = serve(1)
     cluster.exec("CREATE TABLE t (author)", "app")
@@ -30,7 +28,7 @@ def test_a_former_holder_neither_writes_nor_blocks(serve, mount_host, stage, dql
         path = work / "app.db"
         dqlite("link", "-s", cluster.servers, "app", path)
     else:
-        mount = mount_host.mount(cluster.servers, user=SIDECAR if way == "sidecar" else ())
+        mount = mount_host.mount(cluster.servers)
         path = mount.db / "app"
     bystander = mount_host.pool(1, stage.program, "run", "--").connections[0].open(path)
     # Only the guard keeps the variable.
@@ -56,18 +54,6 @@ def test_a_former_holder_neither_writes_nor_blocks(serve, mount_host, stage, dql
     assert old.process.wait(PATIENCE_S) == LOCK_LOST
 
 
-def test_a_hidden_program_without_a_lock_outlasts_the_holder(serve, mount_host, stage):
-    cluster = serve(1)
-    cluster.exec("CREATE TABLE t (a)", "app")
-    path = mount_host.mount(cluster.servers, user=SIDECAR).db / "app"
-    holder = mount_host.pool(1, stage.program, "run", "-s", cluster.servers, "--lock", "app", "--")
-    holder.connections[0].open(path)
-    bystander = mount_host.connect(path, PATIENCE_S)
-    bystander.exec("INSERT INTO t VALUES (1)")
-    assert holder.close() == 0
-    bystander.exec("INSERT INTO t VALUES (2)")
-
-
 def test_nobody_waits_for_a_holder_that_has_ended_in_an_outage(serve, run, stage, work):
     cluster = serve(1)
     lock = [stage.program, "run", "-s", cluster.servers, "--lock", "app", "--lock-timeout", "1h", "--"]
@@ -84,10 +70,7 @@ def test_nobody_waits_for_a_holder_that_has_ended_in_an_outage(serve, run, stage
     assert not note.exists()
 
 
-@pytest.mark.parametrize("is_held", [False, True])
-def test_a_lock_has_no_metrics_and_goes_with_its_database(
-    launch, run, stage, dqlite, work, free_address, is_held
-):
+def test_a_lock_has_no_metrics_and_goes_with_its_database(launch, run, stage, dqlite, work, free_address):
     metrics = free_address()
     servers = launch("--metrics", metrics).address
 
@@ -102,9 +85,9 @@ def test_a_lock_has_no_metrics_and_goes_with_its_database(
         text = answer.read().decode()
     assert 'name="app"' in text and LOCK_DATABASE not in text
     drop = ["database", "drop", "-s", servers, "app", "--yes"]
-    steps = [lambda: (holder.terminate(), holder.wait(PATIENCE_S)), lambda: dqlite(*drop)]
-    for step in reversed(steps) if is_held else steps:
-        assert LOCK_DATABASE in names()
-        step()
-    assert holder.returncode == -signal.SIGTERM
+    assert "its lock is held" in dqlite(*drop, code=1)
+    holder.terminate()
+    assert holder.wait(PATIENCE_S) == -signal.SIGTERM
+    assert names() == {"app", LOCK_DATABASE}
+    dqlite(*drop)
     wait_for("the end of the lock", lambda: names() == set())

@@ -4,6 +4,7 @@ import os
 import signal
 import socket
 import struct
+import subprocess
 import sys
 from pathlib import Path
 
@@ -201,14 +202,15 @@ def test_a_kill_that_fails_is_not_claimed(cluster, locked, start):
     assert Path(f"/proc/{pid}").exists()
 
 
-def test_a_command_that_only_asks_a_daemon_gets_a_warning(locked, run, work):
+def test_a_command_that_only_asks_a_daemon_is_refused(locked, run, work):
     for name in "docker", "systemd-run":
         (work / name).symlink_to("/bin/true")
-    for command, is_warned in [
+    for command, is_refused in [
         ([work / "docker", "run", "shop"], True),
         (["sh", "-c", "exec systemd-run --wait shop"], True),
         (["systemd-run", "--scope", "shop"], False),
         (["true", "--group", "docker"], False),
     ]:
-        output = run(*locked, *command, env={"PATH": f"{work}:{os.environ['PATH']}"})
-        assert ("inside the container or unit" in output) == is_warned, command
+        variables = os.environ | {"PATH": f"{work}:{os.environ['PATH']}"}
+        done = subprocess.run([*locked, *command], env=variables, capture_output=True, text=True, check=False)
+        assert (done.returncode, "inside the container or unit" in done.stderr) == (is_refused, is_refused), command

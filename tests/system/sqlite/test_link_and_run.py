@@ -94,7 +94,7 @@ def test_link_names_the_settings_that_it_drops(serve, dqlite):
     link = ["link", "-s", serve(1).servers, "shop", "db"]
     assert dqlite(*link[1:4], "CREATE TABLE t (a)")[0] == 0
     for _ in range(2):
-        assert "warning" not in dqlite(*link, "-p", "mode=ro", "--refuse-copies")[1]
+        assert "warning" not in dqlite(*link, "-p", "mode=ro", "-p", "copies=refuse")[1]
     code, output = dqlite(*link)
     assert code == 0 and "settings of the old one: mode=ro, copies=refuse. " in output
 
@@ -161,3 +161,31 @@ def test_run_finds_the_libraries_of_each_layout(serve, dqlite, stage, vfs, work)
     alone = str(work / "usr" / debian / "dqlite/preload.so")
     code, output = dqlite("db", "CREATE TABLE t(a)", program="sqlite3", LD_PRELOAD=alone)
     assert code != 0 and "unable to open database" in output and "vfs.so" in output
+
+
+SERIALIZING = """
+import sqlite3
+db = sqlite3.connect("db", isolation_level=None)
+db.execute("BEGIN")
+print(db.execute("SELECT count(*) FROM sqlite_master").fetchone(), flush=True)
+input()
+copy = sqlite3.connect(":memory:")
+image = bytearray(db.serialize())
+image[18:20] = 1, 1
+copy.deserialize(image)
+print(copy.execute("SELECT a = printf('%.*c', 2000000, 'x') FROM t").fetchone())
+"""
+
+
+def test_serialize_outlasts_an_outage_instead_of_returning_zeros(serve, dqlite, run, stage, work):
+    cluster = serve(1)
+    cluster.exec("CREATE TABLE t AS SELECT printf('%.*c', 2000000, 'x') AS a", "shop")
+    assert dqlite("link", "-s", cluster.servers, "--timeout=1s", "shop", work / "db")[0] == 0
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    program = run.start(stage.program, "run", "--", sys.executable, "-c", SERIALIZING, cwd=work, **pipes)
+    assert program.stdout.readline() == "(1,)\n"
+    cluster.members[0].kill()
+    print(file=program.stdin, flush=True)
+    assert "sqlite3_serialize waits for the cluster" in program.stderr.readline()
+    cluster.members[0].start()
+    assert program.stdout.readline() == "(1,)\n"

@@ -1,13 +1,14 @@
 """A program in exclusive locking mode keeps other writers out, with any of its usual settings."""
 
 import contextlib
+import signal
 import sys
 import textwrap
 import threading
 
 import pytest
 
-from cluster import BUSY, Refused, Work, wait_for
+from cluster import BUSY, PATIENCE_S, Refused, Work, wait_for
 
 VALUE = "SELECT a FROM t"
 INCREMENT = "UPDATE t SET a = a + 1"
@@ -140,20 +141,21 @@ def test_the_exclusive_mode_does_not_begin_on_an_old_state(mount_host, cluster_o
     assert db.query(VALUE) == [(3,)]
 
 
-def test_an_exclusive_connection_that_was_cut_off_fails_after_another_has_written(mount_host, cluster_of):
+def test_an_exclusive_program_that_was_cut_off_is_killed_after_another_has_written(mount_host, cluster_of):
     cluster = cluster_of(1)
     mount = mount_host.mount(cluster.servers)
-    db = mount_host.connect(mount.db / "app")
+    bystander = mount_host.connect(mount.db / "app", 60)
+    program = mount_host.pool(1)
+    db = program.connections[0].open(mount.db / "app")
     db.query(EXCLUSIVE)
     db.exec(INCREMENT)
     mount.pause()
     cluster.members[0].restart()
     cluster.exec("UPDATE t SET a = 10")
     mount.resume()
-    mount.await_line("lock lost")
-    with pytest.raises(Refused):
-        db.exec(INCREMENT)
-    assert db.open(mount.db / "app", 60).exec(INCREMENT) == 1
+    assert program.process.wait(PATIENCE_S) == -signal.SIGKILL
+    mount.await_line("would read outdated rows, so it was killed")
+    assert bystander.exec(INCREMENT) == 1
     assert cluster.query(VALUE) == [(11,)]
 
 

@@ -7,7 +7,6 @@ import time
 import pytest
 
 from cluster import PATIENCE_S, wait_for
-from harness.mounting import SIDECAR
 from instances import LOCK_LOST
 from logs import whole_lines
 
@@ -51,11 +50,11 @@ class Locked:
         assert f"killed the program: {reason}" in whole_lines(self.log)
 
 
-@pytest.mark.parametrize(("style", "place"), [("keeps", []), ("reopens", []), ("keeps", SIDECAR)])
-def test_the_lock_is_freed_when_the_mount_of_the_program_dies(serve, run, mount_host, style, place):
+@pytest.mark.parametrize("style", ["keeps", "reopens"])
+def test_the_lock_is_freed_when_the_mount_of_the_program_dies(serve, run, mount_host, style):
     cluster = serve(1)
     other = mount_host.mount(cluster.servers)
-    mount = mount_host.mount(cluster.servers, user=place)
+    mount = mount_host.mount(cluster.servers)
     locked = Locked(run, mount_host, cluster.servers, mount.db / DATABASE, style).await_output("wrote", 5)
     # The mount of other programs does not count, even with the same database.
     mount_host.connect(other.db / DATABASE, 60).query("SELECT * FROM t")
@@ -139,12 +138,12 @@ finally:
 
 
 @pytest.mark.takes(6)
-def test_a_connection_that_fails_for_good_ends_the_program(serve, dqlite, run, mount_host, work):
+def test_a_connection_that_fails_for_good_ends_the_program(serve, run, mount_host, work):
     cluster = serve(1)
     cluster.exec("CREATE TABLE t AS SELECT zeroblob(2000000) AS a", DATABASE)
     mount = mount_host.mount(cluster.servers, "-p", "cache_size=0", "-p", "lease=0")
     program = [sys.executable, "-S", "-c", BREAKING, mount.db / DATABASE, work / "go"]
     locked = Locked(run, mount_host, cluster.servers, None, program=program).await_output("begun")
-    dqlite("database", "drop", "-s", cluster.servers, "--yes", DATABASE)
+    cluster.exec("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT", DATABASE)
     (work / "go").touch()
     locked.assert_ends("its connection on the mount")

@@ -113,60 +113,64 @@ def test_a_link_marker_that_cannot_be_read_makes_no_local_database(files):
     assert not os.path.exists("link")
 
 
-def test_a_database_in_the_place_of_a_link_opens_with_a_warning(files):
-    os.replace("file", "link")
-    assert insert("link").count("NOT replicated") == 1
+@pytest.mark.parametrize("replace", ["mv file link", "ln -sf file link"])
+def test_a_database_in_the_place_of_a_link_is_refused(files, replace):
+    subprocess.run(replace, shell=True, check=True)
+    code = """
+        try:
+            connect("link")
+        except sqlite3.Error as error:
+            print(error.sqlite_errorname)
+        show(connect("file:link?mode=ro"), "SELECT a FROM t")"""
+    output, errors = python(code)
+    assert output == "SQLITE_CANTOPEN\n[(42,)] a" and "was replaced" in errors
     os.remove(".link.dqlite")
     assert (insert("link"), rows()) == ("", 1)
 
 
-def test_a_copy_warns_at_its_first_write_and_a_moved_directory_does_not(files):
+def test_a_copy_reads_and_cannot_write_until_it_is_linked(files):
     os.mkdir("site")
     link("site/db")
-    shutil.copy("site/db", "copy")
     shutil.copytree("site", "staging")
-    os.rename("site", "moved")
-    assert python('show(connect("copy"), "SELECT a FROM t")') == ("[(42,)] a", "")
-    for path, warnings in ("copy", 1), ("staging/db", 1), ("moved/db", 0), ("link", 0):
-        assert insert(path).count("changes the original") == warnings, path
-    assert rows() == 9
-
-
-def test_a_copy_beside_its_original_reads_and_cannot_write(files):
-    os.mkdir("site")
-    link("site/db")
-    os.rename("site", "moved")
     os.mkdir("deployed")
-    copies = [
-        shutil.copy(path, f"{path}.test") for path in ("link", "moved/db", shutil.copy("link", "deployed"))
-    ]
+    link("old")
+    os.rename("old", "renamed")
+    copies = ["staging/db", shutil.copy("link", "link.test"), shutil.copy("link", "deployed"), "renamed"]
     code = """
         for name in sys.argv[1:]:
             db = connect(name)
             for sql in "DELETE FROM t", "VACUUM", "SELECT a FROM t":
                 show(db, sql)"""
     output, errors = python(code, *copies)
-    assert output.splitlines() == ["SQLITE_READONLY", "SQLITE_READONLY", "[(42,)] a"] * 3
-    assert "link.test is a copy of the link" in errors
+    assert output.splitlines() == ["SQLITE_READONLY", "SQLITE_READONLY", "[(42,)] a"] * 4
+    assert "link.test is a copy of the link" in errors and f"`dqlite link -s {servers()} DATABASE " in errors
+    command = [os.environ["DQLITE"], "run", "--lock-for=staging/db", "true"]
+    refusal = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert refusal.returncode == 1 and "is a copy of the link" in refusal.stderr
+    link("staging/db")
+    assert (insert("staging/db"), rows()) == ("", 3)
 
 
-def test_other_names_of_a_link_in_its_directory_can_write(files):
-    link("second")
-    link("old")
-    os.rename("old", "renamed")
+def test_other_paths_of_a_link_are_no_copies(files):
+    for directory in "site", "first":
+        os.mkdir(directory)
+        link(f"{directory}/db")
+    os.rename("site", "moved")
+    # As on another machine, where the directory is a symbolic link.
+    shutil.copytree("first", "second")
+    shutil.rmtree("first")
+    os.symlink("second", "first")
     os.link("link", "hard")
     os.symlink("link", "symbolic")
+    assert [insert(path) for path in ("moved/db", "first/db", "hard", "symbolic")] == [""] * 4
     link("lenient", "-p", "copies=warn")
-    shutil.copy("lenient", "allowed")
-    Path("edited").write_text(Path("link").read_text().replace(f"file:{NAME}?", f"file:{new_name()}?"))
-    names = ["second", "renamed", "hard", "symbolic", "allowed", "edited"]
-    code = 'for name in sys.argv[1:]: show(connect(name), f"CREATE TABLE {name} (a)")'
-    assert python(code, *names)[0].split() == ["[]"] * len(names)
+    assert insert(shutil.copy("lenient", "allowed")).count("changes the original") == 1
+    assert rows() == 11
 
 
 @PRELOADED
 def test_copies_can_be_refused(files):
-    link("link", "--refuse-copies")
+    link("link", "-p", "copies=refuse")
     with pytest.raises(sqlite3.OperationalError, match="unable to open"):
         sqlite3.connect(shutil.copy("link", "c"))
     assert insert("link") == ""

@@ -33,7 +33,7 @@ def locked(dqlite, servers):
     def call(source, *arguments, code=LOCK_LOST, enter=()):
         program = *enter, sys.executable, "-S", "-c", PRELUDE + source, *arguments
         return dqlite(
-            "run", "-s", servers, "--lock", "app", "--lock-timeout", "10m", "--", *program, code=code
+            "run", "-s", servers, "--lock=app", "--lock-timeout=10m", "--local=*", "--", *program, code=code
         )
 
     return call

@@ -84,6 +84,8 @@ finding_codes! {
     MemberMissing = "member_missing", Problem;
     MemberUnexpected = "member_unexpected", Problem;
     NoHolder = "no_holder", Problem;
+    HolderFailing = "holder_failing", Problem;
+    DatabaseUnopened = "database_unopened", Problem;
     NoStandby = "no_standby", Problem;
     NoRecentBackup = "no_recent_backup", Problem;
     DatabaseMissing = "database_missing", Problem;

@@ -22,7 +22,8 @@ const BACKUP_PROBLEMS_MAX: usize = 10;
 /// The options with which the operator states what should be running.
 #[derive(clap::Args)]
 pub struct CheckArguments {
-    /// Make it a problem if nobody holds the application lock of one of these databases
+    /// Make it a problem if nobody holds the application lock of one of these databases, if its holders keep
+    /// failing, or if the holder's program has not opened the database within its --startup-time
     #[arg(long, value_name = "DATABASE,...", value_delimiter = ',', value_parser = name)]
     require_holder: Vec<String>,
     /// Make it a problem if no checked standby waits for the application lock of one of these databases. A
@@ -58,6 +59,7 @@ fn name(text: &str) -> Result<String, &'static str> {
 #[derive(Default)]
 pub struct CheckedValues {
     pub lock_held: BTreeMap<String, u64>,
+    pub application_working: BTreeMap<String, u64>,
     pub standbys: BTreeMap<String, u64>,
     pub backup_recent: BTreeMap<String, u64>,
     pub backup_age_seconds: BTreeMap<String, u64>,
@@ -168,6 +170,23 @@ impl CheckArguments {
                      of its `dqlite run`."
                 );
                 report(FindingCode::NoHolder, text);
+            }
+            let failure = lock.repeated_failure();
+            let is_working = failure.is_none() && !lock.is_database_unopened();
+            values.application_working.insert(database.clone(), is_working.into());
+            if let Some(failure) = failure {
+                let text = format!(
+                    "The application of {database:?} keeps failing. {failure} Read the log of its `dqlite run`."
+                );
+                report(FindingCode::HolderFailing, text);
+            }
+            if lock.is_database_unopened() {
+                let text = format!(
+                    "The holder of the lock of {database:?} has not opened that database within its start-up \
+                     time. Check the path that its program opens. A program that has SQLite built in needs a \
+                     mount. One that opens its database only for a request needs a --health that makes one."
+                );
+                report(FindingCode::DatabaseUnopened, text);
             }
         }
         if self.require_standby.contains(database) {

@@ -37,6 +37,8 @@ pub fn render(findings: &[Finding], values: &CheckedValues) -> String {
     let [held, standbys, recent, ages] =
         [&values.lock_held, &values.standbys, &values.backup_recent, &values.backup_age_seconds]
             .map(|metric| metric.iter().map(|(name, value)| (labels(&[("database", name)]), *value)));
+    let working =
+        values.application_working.iter().map(|(name, value)| (labels(&[("database", name)]), *value));
     let single = |value| [(String::new(), value)];
     [
         gauge("timestamp_seconds", "Time at which dqlite status made these checks.", single(now_s)),
@@ -44,6 +46,11 @@ pub fn render(findings: &[Finding], values: &CheckedValues) -> String {
         gauge("problems", "Number of problems that dqlite status has found.", single(problems)),
         gauge("findings", "Number of problems and warnings with these labels.", counts),
         gauge("lock_held", "Whether an instance holds the application lock.", held),
+        gauge(
+            "application_working",
+            "Whether the holders neither keep failing nor ignore the database.",
+            working,
+        ),
         gauge("standbys", "Number of checked standbys that wait for the application lock.", standbys),
         gauge("backup_recent", "Whether the newest backup is younger than --max-backup-age.", recent),
         gauge("backup_age_seconds", "Age of the newest backup at the time of the check.", ages),

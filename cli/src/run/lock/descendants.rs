@@ -11,7 +11,6 @@
 //! repeats that until none is left. The repetition catches processes that were forked during an earlier pass.
 
 use std::collections::HashMap;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
@@ -38,15 +37,6 @@ pub struct Descendants {
     /// Children that do not belong to the application. For example, a shell script starts `dqlite mount` in
     /// the background, and then replaces itself with `dqlite run`.
     spared: Vec<Pid>,
-}
-
-/// The files that the descendants have open.
-pub struct OpenDescriptors {
-    /// A path `/proc/PID/fd/NUMBER` for each descriptor. The descriptor may have been closed since.
-    pub paths: Vec<PathBuf>,
-    /// Whether `/proc` has listed the descriptors of every descendant. It refuses to list those of another
-    /// user's process, for example.
-    pub is_complete: bool,
 }
 
 impl Descendants {
@@ -77,19 +67,11 @@ impl Descendants {
         all
     }
 
-    /// Lists the open files of all descendants. Does not touch the files themselves, because their file
-    /// system may hang.
-    pub fn open_descriptors(&self) -> OpenDescriptors {
-        let mut open = OpenDescriptors { paths: Vec::new(), is_complete: true };
-        for pid in self.list() {
-            match fs::read_dir(format!("/proc/{pid}/fd")) {
-                Ok(entries) => open.paths.extend(entries.flatten().map(|entry| entry.path())),
-                // The process has exited, so it has no open files.
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(_) => open.is_complete = false,
-            }
-        }
-        open
+    /// Returns a path `/proc/PID/fd/NUMBER` for each descriptor of the descendants, as far as this user may
+    /// list them. Does not touch the files themselves, because their file system may hang.
+    pub fn open_descriptors(&self) -> Vec<PathBuf> {
+        let listings = self.list().into_iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
+        listings.flatten().flatten().map(|entry| entry.path()).collect()
     }
 
     /// Kills all descendants with SIGKILL, and returns when none is left. Fails if a descendant that this

@@ -15,18 +15,20 @@
 //! * The socket is closed, which means that `dqlite run` has died.
 //! * The main process of the application exits.
 //!
+//! The command of `--before-start` runs first, under the same deadlines. The guard starts the application
+//! only if that command has succeeded, and no signal has asked for an end meanwhile.
+//!
 //! The guard should not be killed or stopped together with `dqlite run`. It therefore has a different process
 //! name, `lock-guard`, so that `pkill dqlite` misses it. It also calls `setsid`, so that signals to the
 //! process group miss it. If the guard dies anyway, `dqlite run` kills the application.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{self, Command, ExitCode};
-use std::sync::mpsc;
 
 use dqlite::tooling::token::FencingToken;
 use dqlite::tooling::token_search::TOKEN_VARIABLE;
@@ -39,17 +41,20 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 
+use super::application::SHELL;
 use super::clock::{alarm_at, now};
 use super::descendants::{Descendants, reap};
 use super::rules::Time;
 use super::signal_forwarder::{self, ReceivedSignal};
 use crate::output::print_warning;
-use crate::run::inherited;
+use crate::run::inherited::{self, Supervisor};
 use crate::run::preload::preloading;
 
 /// Name of the guard process. The guard is the `dqlite` executable, whose `main` recognises this name in
 /// `argv[0]`.
 pub const NAME: &str = "lock-guard";
+/// The signals that ask an application to end.
+pub const STOP_SIGNALS: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGQUIT];
 /// Size of every message on the guard's sockets, in bytes. Shorter messages are padded with zeros.
 const MESSAGE_SIZE: usize = 32;
 
@@ -76,6 +81,8 @@ pub enum GuardReport {
     /// The application has exited by itself. `status` is its raw wait status, and `leftovers` is the number
     /// of its processes that remained and were killed.
     Ended { status: i32, leftovers: usize },
+    /// The command of `--before-start` has failed with this raw wait status.
+    NotPrepared(i32),
     /// The deadline has passed. The application was killed, or was never started.
     Expired,
     /// The application could not be started. Contains the `errno`.
@@ -87,15 +94,24 @@ pub enum GuardReport {
 ///
 /// The application later inherits its environment and descriptors from the guard, so they must be set up
 /// before this call. `libraries` is the directory of the library to preload, or empty if nothing is
-/// preloaded.
-pub fn start(token: &FencingToken, libraries: &Path, command: &[OsString]) -> io::Result<UnixStream> {
+/// preloaded. `preparation` is the command of `--before-start`.
+pub fn start(
+    token: &FencingToken,
+    libraries: &Path,
+    preparation: Option<&OsStr>,
+    command: &[OsString],
+) -> io::Result<UnixStream> {
     let (own, other) = UnixStream::pair()?;
     fcntl_setfd(&other, FdFlags::empty())?;
     // `/proc/self/exe` still works after an upgrade has replaced the executable file.
     let mut guard = Command::new("/proc/self/exe");
     // The first argument is for the application's processes, which can read it in `/proc` as any user.
     guard.arg0(NAME).arg(format!("{TOKEN_VARIABLE}={token}"));
-    guard.arg(other.as_raw_fd().to_string()).arg(libraries).args(command);
+    guard
+        .arg(other.as_raw_fd().to_string())
+        .arg(libraries)
+        .arg(preparation.unwrap_or_default())
+        .args(command);
     inherited::spawn(&mut guard)?;
     Ok(own)
 }
@@ -109,15 +125,12 @@ pub fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()>
 
 /// Waits for the report of the guard. Returns `None` if the guard has exited without sending one.
 /// Meanwhile, passes the ID of the application's main process to `started`.
-pub async fn report(mut socket: tokio::net::UnixStream, started: mpsc::Sender<Pid>) -> Option<GuardReport> {
+pub async fn report(mut socket: tokio::net::UnixStream, started: impl Fn(Pid)) -> Option<GuardReport> {
     let mut bytes = [0; MESSAGE_SIZE];
     loop {
         socket.read_exact(&mut bytes).await.ok()?;
         match postcard::from_bytes(&bytes).ok()? {
-            GuardEvent::Started(pid) => {
-                // There is a receiver only under systemd.
-                let _ = started.send(Pid::from_raw(pid)?);
-            }
+            GuardEvent::Started(pid) => started(Pid::from_raw(pid)?),
             GuardEvent::Finished(report) => return Some(report),
         }
     }
@@ -130,11 +143,12 @@ fn receive<T: DeserializeOwned>(mut socket: &UnixStream) -> io::Result<T> {
 }
 
 /// Main function of the guard process. `arguments` are those that [`start`] passes: the fencing token, the
-/// socket's descriptor, the directory of the libraries, and the application's command line.
+/// socket's descriptor, the directory of the libraries, the command of `--before-start` or an empty text, and
+/// the application's command line.
 ///
 /// After an error the guard exits without a report, which `dqlite run` treats as a failure.
 pub fn main(arguments: &[OsString]) -> ExitCode {
-    let [_token, descriptor, libraries, program, arguments @ ..] = arguments else {
+    let [_token, descriptor, libraries, preparation, program, arguments @ ..] = arguments else {
         return ExitCode::FAILURE;
     };
     let socket = descriptor.to_str().and_then(|number| inherited::socket(number.parse().ok()?));
@@ -145,7 +159,7 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
     // The kernel takes the process name from the path `/proc/self/exe`, so the name would be "exe".
     let _ = rustix::thread::set_name(c"lock-guard");
     inherited::set_variables(&variables);
-    let report = guard(&mut socket, Command::new(program).args(arguments), &descendants);
+    let report = guard(&mut socket, preparation, Command::new(program).args(arguments), &descendants);
     if let Err(survivor) = descendants.end() {
         print_warning(&format!("{survivor}. Waiting for that process to exit"));
         while descendants.end().is_err() {}
@@ -160,18 +174,43 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
 /// passes. Fails if the socket is closed. In every case, the caller must kill the remaining processes.
 fn guard(
     socket: &mut UnixStream,
+    preparation: &OsStr,
     command: &mut Command,
     descendants: &Descendants,
 ) -> io::Result<GuardReport> {
-    inherited::become_supervisor(command)?;
+    let supervisor = Supervisor::take_over()?;
     let children = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_CLOEXEC)?;
     let mut deadline = match receive(socket)? {
         GuardCommand::RunUntil(deadline) if now() < deadline => deadline,
         _ => return Ok(GuardReport::Expired),
     };
-    let program = match inherited::spawn(command) {
-        Ok(program) => Pid::from_child(&program),
-        Err(error) => return Ok(GuardReport::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL))),
+    let start = |command: &mut Command| match supervisor.spawn(command) {
+        Ok(child) => Ok(Pid::from_child(&child)),
+        Err(error) => Err(GuardReport::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL))),
+    };
+    if !preparation.is_empty() {
+        let shell = match start(Command::new(SHELL).arg("-c").arg(preparation)) {
+            Ok(shell) => shell,
+            Err(report) => return Ok(report),
+        };
+        let mut stop_signal = None;
+        // Other signals, such as one for a reload, are meant for the application, and would end the shell.
+        let forward = |received: ReceivedSignal| {
+            if STOP_SIGNALS.contains(&received.signal) {
+                stop_signal = Some(received.signal);
+                inherited::send_signal(shell, received.signal);
+            }
+        };
+        match (await_exit(socket, &children, shell, &mut deadline, forward)?, stop_signal) {
+            (None, _) => return Ok(GuardReport::Expired),
+            (Some(_), Some(signal)) => return Ok(GuardReport::Ended { status: signal, leftovers: 0 }),
+            (Some(0), None) => {}
+            (Some(status), None) => return Ok(GuardReport::NotPrepared(status)),
+        }
+    }
+    let program = match start(command) {
+        Ok(program) => program,
+        Err(report) => return Ok(report),
     };
     // This first message cannot block, because the socket's buffer is empty.
     send(socket, &GuardEvent::Started(program.as_raw_pid()))?;
@@ -179,24 +218,43 @@ fn guard(
     // Only now does the guard leave the session. The application was started before, so it stays in the
     // process group of `dqlite run` and keeps the controlling terminal.
     setsid()?;
+    let forward = |received: ReceivedSignal| {
+        if send(&signals, &received).is_err() {
+            inherited::send_signal(program, received.signal);
+        }
+    };
+    let Some(status) = await_exit(socket, &children, program, &mut deadline, forward)? else {
+        return Ok(GuardReport::Expired);
+    };
+    let leftovers = descendants.list().iter().filter(|left| **left != forwarder).count();
+    Ok(GuardReport::Ended { status, leftovers })
+}
+
+/// Waits until `child` exits, and returns its raw wait status. Returns `None` if the deadline passes first.
+/// Meanwhile, updates `deadline` from the socket, and passes signals to `forward`.
+fn await_exit(
+    socket: &UnixStream,
+    children: &SignalFd,
+    child: Pid,
+    deadline: &mut Time,
+    mut forward: impl FnMut(ReceivedSignal),
+) -> io::Result<Option<i32>> {
     loop {
-        let alarm = alarm_at(deadline)?;
+        let alarm = alarm_at(*deadline)?;
         let mut events = [socket.as_fd(), children.as_fd(), alarm.as_fd()]
             .map(|descriptor| PollFd::from_borrowed_fd(descriptor, PollFlags::IN));
         retry_on_intr(|| poll(&mut events, None))?;
         // Read the socket before looking at the timer, because a later deadline may be waiting in the socket.
         match events.map(|event| !event.revents().is_empty()) {
             [true, _, _] => match receive(socket)? {
-                GuardCommand::RunUntil(later) => deadline = later,
-                GuardCommand::Signal(received) if send(&signals, &received).is_ok() => {}
-                GuardCommand::Signal(received) => inherited::send_signal(program, received.signal),
+                GuardCommand::RunUntil(later) => *deadline = later,
+                GuardCommand::Signal(received) => forward(received),
             },
-            [_, _, true] => return Ok(GuardReport::Expired),
+            [_, _, true] => return Ok(None),
             _ => {
                 children.read_signal()?;
-                if let Some(status) = reap(Some(program)) {
-                    let leftovers = descendants.list().iter().filter(|left| **left != forwarder).count();
-                    return Ok(GuardReport::Ended { status, leftovers });
+                if let Some(status) = reap(Some(child)) {
+                    return Ok(Some(status));
                 }
             }
         }

@@ -22,7 +22,7 @@
 //! link `app.db` dangling, and creates a new database there. No mount runs that could report this to
 //! `mount_watch`, but the marker `.app.db.dqlite` shows that the open file `app.db` should be a link.
 //!
-//! This module also collects the evidence for two other checks. [`LocalWrites`] warns of writes to a file
+//! This module also collects the evidence for two other checks. [`LocalWrites`] finds writes to a file
 //! that has never been a link, and [`handover`](super::handover) reacts to a link that cannot be opened.
 //!
 //! The checks run on threads of their own, so that a file system that hangs cannot delay the lock's renewal.
@@ -38,19 +38,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs, io, thread};
 
-use dqlite::tooling::link_files::{LinkMarker, LinkReport, Uri, directory_inode, is_link, record_path};
+use dqlite::tooling::link_files::{
+    LinkMarker, LinkReport, LocalFileRules, Uri, directory_inode, is_link, record_path,
+};
 use dqlite_mount::mount_points;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
 use rustix::net::sockopt::set_socket_passcred;
+use rustix::process::getpid;
 use tokio::sync::mpsc;
 
 use super::database_path::{CheckFailure, DatabasePath, follow};
 use super::datagram::ReceivedDatagram;
 use super::descendants::Descendants;
 use super::local_writes::LocalWrites;
+use super::sockets::has_cluster_connection;
 use crate::files::{is_link_file, link_uri, start_of};
-use crate::output::print_warning;
 
 /// Shortest and longest pause between two checks.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
@@ -80,8 +83,10 @@ pub struct LinkWatch {
     /// The polled paths. If a path had a hidden file when it was first seen, the value is its directory then.
     links: Mutex<BTreeMap<PathBuf, Option<DirectoryIdentity>>>,
     local_writes: Mutex<LocalWrites>,
-    /// Whether the extension has ever opened the locked database.
+    /// Whether one of our libraries has ever reported that it opens the locked database.
     has_opened: AtomicBool,
+    /// Whether the application has used the locked database on a mount, or was seen connected to the cluster.
+    pub is_connected: Arc<AtomicBool>,
     /// The reason why the extension has last failed to open the locked database.
     reported_failure: Mutex<Option<String>>,
 }
@@ -101,6 +106,7 @@ impl LinkWatch {
         database: &str,
         given_path: Option<PathBuf>,
         holder: i64,
+        rules: LocalFileRules,
         descendants: Descendants,
     ) -> io::Result<Arc<LinkWatch>> {
         let reports = UnixDatagram::bind_addr(&LinkReport::address(holder)?)?;
@@ -113,20 +119,31 @@ impl LinkWatch {
             receiving: Mutex::default(),
             descendants,
             links: Mutex::default(),
-            local_writes: Mutex::new(LocalWrites::new(database)),
+            local_writes: Mutex::new(LocalWrites::new(database, rules)),
+            is_connected: Arc::default(),
             has_opened: false.into(),
             reported_failure: Mutex::default(),
         }))
     }
 
-    /// Waits until a link of the application was replaced, and returns the reason for the user. Must be
-    /// called when the application starts.
+    /// Returns whether the application has opened the locked database in any way.
+    pub fn has_used_database(&self) -> bool {
+        self.has_opened.load(Ordering::SeqCst) || self.is_connected.load(Ordering::SeqCst)
+    }
+
+    /// Notes that the application is about to start.
+    pub fn start(&self) {
+        self.local_writes.lock().start();
+    }
+
+    /// Waits until a link of the application was replaced, or the application has written to a local file,
+    /// and returns the reason for the user. Must be called when the application starts.
     pub async fn failure(self: &Arc<LinkWatch>) -> String {
         let (sender, mut failures) = mpsc::unbounded_channel();
-        for await_replacement in [LinkWatch::receive_reports, LinkWatch::poll] {
+        for await_failure in [LinkWatch::receive_reports, LinkWatch::poll] {
             let watch = self.clone();
             let sender = sender.clone();
-            let work = move || sender.send(explain(&await_replacement(&watch)));
+            let work = move || sender.send(await_failure(&watch));
             if let Err(error) = thread::Builder::new().name("dqlite/links".into()).spawn(work) {
                 return format!("the program's link files cannot be monitored: {error}");
             }
@@ -134,17 +151,19 @@ impl LinkWatch {
         failures.recv().await.expect("this function keeps a sender")
     }
 
-    /// Checks the links once more after the application has ended, and returns a warning if one was replaced,
-    /// or if the application has only written a local file. Applications that restore a backup often exit at
-    /// once, in order to be restarted.
+    /// Checks the links once more after the application has ended, and returns a warning if one was replaced.
+    /// Applications that restore a backup often exit at once, in order to be restarted.
     pub fn final_warning(&self) -> Option<String> {
         if let Some(_receiving) = self.receiving.try_lock_for(FINAL_WAIT) {
             self.process_reports();
         }
-        if let Some(path) = self.replaced_link() {
-            return Some(explain(&path));
-        }
-        self.local_writes.try_lock_for(FINAL_WAIT)?.review(self.has_opened.load(Ordering::SeqCst), true)
+        self.replaced_link().map(|path| explain(&path))
+    }
+
+    /// Returns why the application would have been killed for its local writes, had it not ended by itself.
+    /// Must be called after [`LinkWatch::final_warning`].
+    pub fn final_local_write(&self) -> Option<String> {
+        self.local_writes.try_lock_for(FINAL_WAIT)?.review(self.has_used_database(), true)
     }
 
     /// Returns why the application cannot open the locked database, if waiting would not cure that. May
@@ -174,15 +193,15 @@ impl LinkWatch {
         None
     }
 
-    /// Processes the extension's reports. Returns the first path that is reported as replaced.
-    fn receive_reports(&self) -> PathBuf {
+    /// Processes the extension's reports. Returns a message when a link is reported as replaced.
+    fn receive_reports(&self) -> String {
         loop {
             if rustix::event::poll(&mut [PollFd::new(&self.reports, PollFlags::IN)], None).is_err() {
                 thread::sleep(PAUSE_MIN);
             }
             let _receiving = self.receiving.lock();
             if let Some(path) = self.process_reports() {
-                return path;
+                return explain(&path);
             }
         }
     }
@@ -195,15 +214,16 @@ impl LinkWatch {
             match report {
                 // Finding out whether a sender is trusted can be expensive, so skip old news first.
                 LinkReport::Link { path, .. } if self.links.lock().contains_key(&path) => {}
-                LinkReport::Opened(_) | LinkReport::LocalFile(_)
-                    if self.has_opened.load(Ordering::SeqCst) => {}
+                LinkReport::Opened(_) if self.has_opened.load(Ordering::SeqCst) => {}
+                // The client library of this process reports too.
+                _ if datagram.sender.is_some_and(|sender| sender.pid == getpid()) => {}
                 _ if !datagram.is_trusted(&self.descendants) => {}
                 LinkReport::Link { path, directory_inode } => {
                     self.add_reported(path, directory_inode, &datagram)
                 }
                 LinkReport::Replaced(path) => return Some(path),
                 LinkReport::LocalFile(path) if leads_into(&mount_points(), &path) => {}
-                LinkReport::LocalFile(path) => self.local_writes.lock().note_file(path),
+                LinkReport::LocalFile(path) => self.local_writes.lock().note_reported(path),
                 LinkReport::Opened(database) if database == self.database => {
                     self.has_opened.store(true, Ordering::SeqCst)
                 }
@@ -229,8 +249,8 @@ impl LinkWatch {
         }
     }
 
-    /// Checks paths and open files until a link was replaced, and returns the path of that link.
-    fn poll(&self) -> PathBuf {
+    /// Checks paths and open files until the application must end, and returns the reason.
+    fn poll(&self) -> String {
         let mut named = named_paths();
         named.extend(self.given_path.clone());
         let mounts = mount_points();
@@ -251,17 +271,20 @@ impl LinkWatch {
                 }
             }
             if let Some(path) = self.replaced_link() {
-                return path;
+                return explain(&path);
             }
-            for path in self.written_files().into_iter().filter(|path| !leads_into(&mounts, path)) {
+            let descriptors = self.descendants.open_descriptors();
+            if !self.has_used_database() && has_cluster_connection(&descriptors) {
+                self.is_connected.store(true, Ordering::SeqCst);
+            }
+            for path in written_files(&descriptors).into_iter().filter(|path| !leads_into(&mounts, path)) {
                 if recorded_database(&path).is_some() && is_local(&mounts, &path) {
-                    return path;
+                    return explain(&path);
                 }
-                self.local_writes.lock().note_file(path);
+                self.local_writes.lock().note_open(path);
             }
-            let warning = self.local_writes.lock().review(self.has_opened.load(Ordering::SeqCst), false);
-            if let Some(warning) = warning {
-                print_warning(&warning);
+            if let Some(problem) = self.local_writes.lock().review(self.has_used_database(), false) {
+                return problem;
             }
             thread::sleep((start.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX));
         }
@@ -288,21 +311,21 @@ impl LinkWatch {
         }
         Some(path)
     }
+}
 
-    /// Returns the paths of the files that the application has open for writing.
-    fn written_files(&self) -> BTreeSet<PathBuf> {
-        let mut files = BTreeSet::new();
-        for descriptor in self.descendants.open_descriptors().paths {
-            // The permissions of a descriptor's entry in `/proc` show its access mode.
-            if let Ok(path) = fs::read_link(&descriptor)
-                && path.is_absolute()
-                && descriptor.symlink_metadata().is_ok_and(|found| found.mode() & 0o200 != 0)
-            {
-                files.insert(path);
-            }
+/// Returns the paths of the files that `descriptors` have open for writing.
+fn written_files(descriptors: &[PathBuf]) -> BTreeSet<PathBuf> {
+    let mut files = BTreeSet::new();
+    for descriptor in descriptors {
+        // The permissions of a descriptor's entry in `/proc` show its access mode.
+        if let Ok(path) = fs::read_link(descriptor)
+            && path.is_absolute()
+            && descriptor.symlink_metadata().is_ok_and(|found| found.mode() & 0o200 != 0)
+        {
+            files.insert(path);
         }
-        files
     }
+    files
 }
 
 /// Returns the paths that the command line and the environment may name, as in `app.db`, `--db=app.db` or

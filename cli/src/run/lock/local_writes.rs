@@ -1,18 +1,23 @@
-//! Warns if the holder of a lock writes to a local SQLite file, and has never opened the locked database.
+//! Detects that the holder of a lock writes to a local SQLite file that `--local` does not name.
 //!
-//! The likely cause is a forgotten `dqlite link` on this machine. The application then serves an old copy of
-//! its data, and its writes are missing after the next failover. But the lock may also guard a program that
-//! keeps local data on purpose, so this is only a warning.
+//! Such writes are missing after the next failover, so `dqlite run` kills the application in two cases:
 //!
-//! [`link_watch`](super::link_watch) supplies the files that the application opens for writing. An
-//! application may write a local cache before it opens its real database, so the warning waits for [`GRACE`].
+//! * The application has never opened the locked database. The likely cause is a forgotten `dqlite link` on
+//!   this machine. An application may write a cache before it opens its real database, so it gets [`GRACE`].
+//! * The file lies beside a link. Our SQLite extension refuses such writes before they happen, but an
+//!   application with SQLite built in has no extension. Its backups must stay possible, so this module reads
+//!   the file's counters to tell a backup from an ordinary commit; see [`CommitCounters`].
+//!
+//! [`link_watch`](super::link_watch) supplies the files that the application opens for writing.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
+use dqlite::tooling::link_files::{LocalFileRules, local_file_remedies};
 use dqlite_mount::{Usage, mount_points, usage_of};
 
 use super::mount_watch::locate;
@@ -23,85 +28,172 @@ use crate::files::{DATABASE_START, beside, start_of};
 const GRACE: Duration = Duration::from_secs(5);
 /// Time that the mounts get to say whether the application has used them.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time by which the modification time of a file can lag behind the clock.
+const FILE_TIME_LAG: Duration = Duration::from_millis(20);
 /// Maximum number of remembered files.
 const FILES_MAX: usize = 1024;
 /// Smallest size of an SQLite file. Files such as those in `/proc` show no size, and must not be read.
 const DATABASE_SIZE_MIN: u64 = 512;
 
-/// The local files of an application that has not opened the locked database yet.
+/// The local databases of an application.
 pub struct LocalWrites {
     database: String,
-    created_at: SystemTime,
-    /// The files that were open for writing. The value says whether a file is a database, once that is known.
-    files: BTreeMap<PathBuf, Option<bool>>,
+    rules: LocalFileRules,
+    started_at: SystemTime,
+    files: BTreeMap<PathBuf, LocalFile>,
     /// The first database that was seen to change, and when.
     changed: Option<(PathBuf, Instant)>,
-    /// Whether the warning was given, or will never be needed.
-    is_settled: bool,
+}
+
+/// What is known about a file that was open for writing.
+enum LocalFile {
+    NoDatabase,
+    /// A database in a directory without a link, or one whose writes the extension refuses.
+    Other,
+    /// A database beside a link, with its counters at the last look.
+    BesideLink(Option<CommitCounters>),
+}
+
+/// The numbers in a database and its WAL-index that commits change.
+///
+/// A backup is one transaction that also changes the schema cookie. So an ordinary commit shows as a new
+/// change counter with the old schema cookie. In WAL mode, both of these lag behind, but the WAL-index counts
+/// the commits, and two of those are more than a backup.
+#[derive(Clone, Copy)]
+struct CommitCounters {
+    inode: u64,
+    schema_cookie: u32,
+    change_counter: u32,
+    /// `None` while there is no WAL-index.
+    wal_commits: Option<u32>,
+}
+
+impl CommitCounters {
+    fn read(path: &Path) -> Option<CommitCounters> {
+        let word = |bytes: &[u8], offset: usize| bytes.get(offset..)?.first_chunk().copied();
+        let header = start_of(path)?;
+        Some(CommitCounters {
+            inode: path.metadata().ok()?.ino(),
+            schema_cookie: u32::from_be_bytes(word(&header, 40)?),
+            change_counter: u32::from_be_bytes(word(&header, 24)?),
+            wal_commits: start_of(&beside(path, "-shm"))
+                .and_then(|index| word(&index, 8))
+                .map(u32::from_ne_bytes),
+        })
+    }
+
+    /// Moves on to the `new` counters, and returns whether an ordinary commit has happened.
+    fn advance(&mut self, new: CommitCounters) -> bool {
+        let old = std::mem::replace(self, new);
+        if (old.inode, old.schema_cookie) != (new.inode, new.schema_cookie) {
+            return false;
+        }
+        match (old.wal_commits, new.wal_commits) {
+            (Some(first), Some(last)) if first <= last => {
+                self.wal_commits = Some(first);
+                last - first >= 2
+            }
+            _ => new.change_counter > old.change_counter,
+        }
+    }
 }
 
 impl LocalWrites {
-    pub fn new(database: &str) -> LocalWrites {
-        LocalWrites {
-            database: database.into(),
-            created_at: SystemTime::now(),
-            files: BTreeMap::new(),
-            changed: None,
-            is_settled: false,
+    pub fn new(database: &str, rules: LocalFileRules) -> LocalWrites {
+        let started_at = SystemTime::now();
+        LocalWrites { database: database.into(), rules, started_at, files: BTreeMap::new(), changed: None }
+    }
+
+    /// Notes that the application is about to start. Earlier changes of files are not its own.
+    pub fn start(&mut self) {
+        self.started_at = SystemTime::now() - FILE_TIME_LAG;
+    }
+
+    /// Records a file outside all mounts that the extension has opened for writing, as a database.
+    pub fn note_reported(&mut self, path: PathBuf) {
+        if self.has_room_for(&path) {
+            self.files.insert(path, LocalFile::Other);
         }
     }
 
     /// Records a file outside all mounts that the application has open for writing.
-    pub fn note_file(&mut self, path: PathBuf) {
-        if !self.is_settled && self.files.len() < FILES_MAX {
-            self.files.entry(path).or_default();
+    pub fn note_open(&mut self, path: PathBuf) {
+        let has_size =
+            || path.metadata().is_ok_and(|found| found.is_file() && found.len() >= DATABASE_SIZE_MIN);
+        if self.files.contains_key(&path) || !self.has_room_for(&path) || !has_size() {
+            return;
         }
+        let file = match start_of(&path) {
+            Some(start) if start.starts_with(DATABASE_START) => match path.parent() {
+                Some(directory) if self.rules.has_link(directory) => LocalFile::BesideLink(None),
+                _ => LocalFile::Other,
+            },
+            // SQLite writes the first page of a new database last.
+            Some(start) if start.iter().any(|byte| *byte != 0) => LocalFile::NoDatabase,
+            _ => return,
+        };
+        self.files.insert(path, file);
     }
 
-    /// Looks for changes, and returns the warning once it is due. `has_opened` is whether our SQLite
-    /// extension has opened the locked database. With `has_ended`, the application gets no more time to do
-    /// that.
+    fn has_room_for(&mut self, path: &Path) -> bool {
+        if self.files.len() >= FILES_MAX {
+            self.files.retain(|path, file| !matches!(file, LocalFile::NoDatabase) && path.exists());
+        }
+        self.files.len() < FILES_MAX && !self.rules.is_named(path)
+    }
+
+    /// Looks for changes, and returns the reason once the application must end. `has_opened` is whether it is
+    /// known to have opened the locked database. With `has_ended`, it gets no more time to do that.
     pub fn review(&mut self, has_opened: bool, has_ended: bool) -> Option<String> {
-        self.is_settled |= has_opened;
-        if self.is_settled {
+        if let Some(path) = self.committed_beside_link() {
+            return Some(format!(
+                "it writes to the local file {}, which lies beside a link, and would be missing on the machine \
+                 that takes over the lock. {}",
+                path.display(),
+                local_file_remedies(&path)
+            ));
+        }
+        if has_opened {
             return None;
         }
         if self.changed.is_none() {
             self.changed = Some((self.changed_database()?, Instant::now()));
         }
         let (path, seen_at) = self.changed.as_ref()?;
-        if !has_ended && seen_at.elapsed() < GRACE {
-            return None;
-        }
-        self.is_settled = true;
-        if may_have_used_a_mount(&self.database) {
+        if !has_ended && seen_at.elapsed() < GRACE || may_have_used_a_mount(&self.database) {
             return None;
         }
         Some(format!(
-            "the program writes to the local file {}, and has never opened the database {}. These writes are \
-             not replicated. If the file should be a link to that database, stop the program, put the file \
-             aside, and run `dqlite link`",
+            "it writes to the local file {}, and has never opened the database {}. If the cluster has that \
+             database already, put the file aside first. {}",
             path.display(),
-            shown(&self.database)
+            shown(&self.database),
+            local_file_remedies(path)
         ))
     }
 
-    /// Returns a database among the files that has changed since this process started.
-    fn changed_database(&mut self) -> Option<PathBuf> {
-        let has_changed = |path: &Path| {
-            let Ok(found) = path.metadata() else { return false };
-            found.len() >= DATABASE_SIZE_MIN && found.modified().is_ok_and(|time| time >= self.created_at)
-        };
-        for (path, is_database) in &mut self.files {
-            if *is_database == Some(false) || !has_changed(path) && !has_changed(&beside(path, "-wal")) {
-                continue;
-            }
-            *is_database = start_of(path).map(|start| start.starts_with(DATABASE_START));
-            if *is_database == Some(true) {
+    fn committed_beside_link(&mut self) -> Option<PathBuf> {
+        for (path, file) in &mut self.files {
+            if let LocalFile::BesideLink(counters) = file
+                && let Some(new) = CommitCounters::read(path)
+                && counters.get_or_insert(new).advance(new)
+            {
                 return Some(path.clone());
             }
         }
         None
+    }
+
+    /// Returns a database among the files that has changed since the application started.
+    fn changed_database(&self) -> Option<PathBuf> {
+        let has_changed = |path: &Path| {
+            let Ok(found) = path.metadata() else { return false };
+            found.len() >= DATABASE_SIZE_MIN && found.modified().is_ok_and(|time| time >= self.started_at)
+        };
+        let mut databases = self.files.iter().filter(|(_, file)| !matches!(file, LocalFile::NoDatabase));
+        let (path, _) =
+            databases.find(|(path, _)| has_changed(path) || has_changed(&beside(path, "-wal")))?;
+        Some(path.clone())
     }
 }
 

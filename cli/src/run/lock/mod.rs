@@ -34,6 +34,9 @@
 //! * `supervisor` is the main function of the `dqlite run` process, and `guard` is that of `lock-guard`.
 //! * `database_path` follows the path of `--lock-for` to its database, and `standby` keeps checking that path
 //!   while the process waits.
+//! * `application` has the options that describe the application. `health` checks the application, and
+//!   records its state and its failures for `dqlite status`.
+//! * `job` implements `--if-holder`.
 //! * `fencing` passes on the token with which the leader refuses the writes of a former holder.
 //! * `descendants` finds and kills all processes of the application, and lists their open files.
 //! * `clock` measures deadlines, including time during which the machine is suspended.
@@ -43,29 +46,33 @@
 //! * `mount_watch` detects that the application has lost the FUSE file system (`dqlite mount`) through which
 //!   it uses its database.
 //! * `link_watch` detects that a local file has replaced the link to the application's database.
-//! * `local_writes` warns if the application writes a local file in place of the locked database.
+//! * `local_writes` detects writes to other local files, and `sockets` recognises a SQL client.
 //! * `handover` gives the lock away if the application cannot open its link.
 //! * `datagram` receives the application's messages for `systemd` and `link_watch`.
 //! * `exit_notes` handles an application that ends while the cluster is unreachable. It leaves a local file
 //!   that lets the next `dqlite run` on that machine release the lock.
 
+pub mod application;
 mod clock;
 pub mod database_path;
 mod datagram;
 mod descendants;
 mod exit_notes;
-mod fencing;
+pub mod fencing;
 pub mod guard;
 mod handover;
+mod health;
+pub mod job;
 mod link_watch;
 mod local_writes;
-mod mount_watch;
+pub mod mount_watch;
 mod requests;
 mod rules;
 mod signal_forwarder;
 mod signals;
 #[cfg(test)]
 mod simulator_test;
+mod sockets;
 mod standby;
 mod statements;
 pub mod supervisor;

@@ -18,6 +18,10 @@
 //!    reports a failure or is dead. Polling by path would miss a restart of the mount: the new mount at the
 //!    same path would look healthy, although the application's open files belong to the dead mount.
 //!
+//! A mount in a sidecar container may be unable to see the application's processes, and so to find their
+//! fencing token. An application is not started if it is known to need such a mount, and is killed if it
+//! turns out to use one.
+//!
 //! Each mount is polled by a thread of its own, because a poll blocks for as long as the mount's process is
 //! stopped, for example by SIGSTOP.
 //!
@@ -31,7 +35,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use dqlite_mount::{Usage, mount_points, usage_of};
+use dqlite_mount::{FENCED_SETUP, Usage, is_hidden_from, mount_points, usage_of};
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, open, statx};
 use tokio::sync::mpsc;
 
@@ -52,12 +56,19 @@ struct MountWatch {
     started_at: Instant,
     /// Whether the application has used any mount.
     has_mount: AtomicBool,
+    /// Set when the application has used the database on a mount.
+    is_connected: Arc<AtomicBool>,
 }
 
 /// Waits until the application can no longer use `database` on its mount, and returns the reason for the
 /// user. Must be called when the application starts. Once a second, looks for mounts that have no polling
 /// thread yet.
-pub async fn failure(database: &str, named_mount: Option<PathBuf>, descendants: Descendants) -> String {
+pub async fn failure(
+    database: &str,
+    named_mount: Option<PathBuf>,
+    descendants: Descendants,
+    is_connected: Arc<AtomicBool>,
+) -> String {
     let started_at = Instant::now();
     let watch = Arc::new(MountWatch {
         database: database.into(),
@@ -65,6 +76,7 @@ pub async fn failure(database: &str, named_mount: Option<PathBuf>, descendants: 
         named_mount,
         started_at,
         has_mount: false.into(),
+        is_connected,
     });
     let (sender, mut failures) = mpsc::unbounded_channel();
     let mut threads = HashMap::<_, thread::JoinHandle<()>>::new();
@@ -76,10 +88,9 @@ pub async fn failure(database: &str, named_mount: Option<PathBuf>, descendants: 
             let Entry::Vacant(entry) = threads.entry(path.clone()) else { continue };
             let watch = watch.clone();
             let sender = sender.clone();
-            let follow = move || match watch.await_failure(&path, is_only) {
-                Usage::Unused => {}
-                usage => {
-                    let _ = sender.send(explain(usage, &path));
+            let follow = move || {
+                if let Some(problem) = watch.await_failure(&path, is_only) {
+                    let _ = sender.send(problem);
                 }
             };
             if let Ok(thread) = thread::Builder::new().name("dqlite/mount".into()).spawn(follow) {
@@ -90,6 +101,34 @@ pub async fn failure(database: &str, named_mount: Option<PathBuf>, descendants: 
             return problem;
         }
     }
+}
+
+/// Returns the reason why the application must not start, if it needs a mount that cannot see it. A mount
+/// that does not answer soon is checked later, by [`failure`].
+pub fn unfenced_mount(named_mount: Option<&Path>) -> Option<String> {
+    let mut named = mount_points();
+    named.retain(|path| is_named(path, named_mount));
+    if named.is_empty() {
+        return None;
+    }
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let ask = thread::Builder::new()
+        .spawn(move || sender.send(named.into_iter().find(|path| is_hidden_from(path))));
+    let hidden = receiver.recv_timeout(GRACE).ok()?;
+    // The caller forks next, so the thread must be gone.
+    let _ = ask.ok()?.join();
+    Some(explain_hidden(&hidden?))
+}
+
+/// Returns whether `--lock-for`, the command line or the environment names a path in the mount at `path`.
+fn is_named(path: &Path, named_mount: Option<&Path>) -> bool {
+    let folder = format!("{}/db/", path.display());
+    let mut words = env::args_os().chain(env::vars_os().map(|(_, value)| value));
+    named_mount == Some(path) || words.any(|word| word.to_string_lossy().contains(&folder))
+}
+
+fn explain_hidden(path: &Path) -> String {
+    format!("the mount {} cannot see the program, and so could not fence it. {FENCED_SETUP}", path.display())
 }
 
 fn explain(usage: Usage, path: &Path) -> String {
@@ -104,21 +143,22 @@ fn explain(usage: Usage, path: &Path) -> String {
 }
 
 impl MountWatch {
-    /// Polls the mount at `path` until the application can no longer use it, and returns the cause. Returns
-    /// [`Usage::Unused`] if the mount has disappeared and the application did not depend on it. `is_only` is
-    /// whether the machine had no other dqlite mount when polling began.
-    fn await_failure(&self, path: &Path, is_only: bool) -> Usage {
+    /// Polls the mount at `path` until the application can no longer use it, and returns the reason. Returns
+    /// `None` if the mount has disappeared and the application did not depend on it. `is_only` is whether the
+    /// machine had no other dqlite mount when polling began.
+    fn await_failure(&self, path: &Path, is_only: bool) -> Option<String> {
         let place = match self.await_use(path, is_only) {
             Ok(place) => place,
-            Err(usage) => return usage,
+            Err(problem) => return problem,
         };
         self.has_mount.store(true, Ordering::SeqCst);
+        self.is_connected.store(true, Ordering::SeqCst);
         let mut broken_since = None;
         loop {
             match usage_of(&self.database, &place) {
                 Usage::Unused | Usage::Working => broken_since = None,
                 Usage::Broken if broken_since.get_or_insert_with(Instant::now).elapsed() < GRACE => {}
-                usage => return usage,
+                usage => return Some(explain(usage, path)),
             }
             thread::sleep(PERIOD);
         }
@@ -136,17 +176,24 @@ impl MountWatch {
     /// * The mount is dead, the command line or the environment names a path in the mount, and the
     ///   application has used no mount after [`GRACE`].
     ///
-    /// Fails with [`Usage::Unused`] if the mount is not named in that way and has been unmounted.
-    fn await_use(&self, path: &Path, is_only: bool) -> Result<OwnedFd, Usage> {
-        let folder = format!("{}/db/", path.display());
-        let mut words = env::args_os().chain(env::vars_os().map(|(_, value)| value));
-        let is_named = self.named_mount.as_deref() == Some(path)
-            || words.any(|word| word.to_string_lossy().contains(&folder));
+    /// It is also an error if the application uses a mount that cannot see it. Fails with `None` if the mount
+    /// is not named, and has been unmounted.
+    fn await_use(&self, path: &Path, is_only: bool) -> Result<OwnedFd, Option<String>> {
+        let is_named = is_named(path, self.named_mount.as_deref());
+        let mut is_hidden = false;
         let mut last_device = None;
         loop {
             let root = locate(path);
             let usage = root.as_ref().map_or(Usage::Dead, |root| usage_of(&self.database, root));
             let device = root.as_ref().filter(|_| usage != Usage::Dead).and_then(device_of);
+            if device.is_some() && device != last_device {
+                is_hidden = is_hidden_from(path);
+            }
+            if let Some(device) = device.filter(|_| is_hidden)
+                && (is_named || usage == Usage::Working || self.open_file_on(device).is_some())
+            {
+                return Err(Some(explain_hidden(path)));
+            }
             // The mount of the previous poll may be gone without having reported any use: it died between two
             // polls, or the application's database has another name than the lock. An open file of the
             // application on the old device shows that the mount was used.
@@ -157,10 +204,10 @@ impl MountWatch {
             let has_none = self.started_at.elapsed() >= GRACE && !self.has_mount.load(Ordering::SeqCst);
             match (usage, root) {
                 (Usage::Working | Usage::Broken, Some(root)) => return Ok(root),
-                (Usage::Unlinked, _) if is_only || has_none => return Err(usage),
-                (Usage::Dead, _) if is_named && has_none => return Err(usage),
+                (Usage::Unlinked, _) if is_only || has_none => return Err(Some(explain(usage, path))),
+                (Usage::Dead, _) if is_named && has_none => return Err(Some(explain(usage, path))),
                 (Usage::Dead, _) if !is_named && !mount_points().iter().any(|listed| listed == path) => {
-                    return Err(Usage::Unused);
+                    return Err(None);
                 }
                 // Close the descriptor before sleeping, so that it does not block an `umount`.
                 (_, root) => drop(root),
@@ -172,7 +219,7 @@ impl MountWatch {
     /// Returns a descriptor for any file that the application has open on the file system with this device
     /// number.
     fn open_file_on(&self, device: (u32, u32)) -> Option<OwnedFd> {
-        let descriptors = self.descendants.open_descriptors().paths;
+        let descriptors = self.descendants.open_descriptors();
         descriptors.iter().filter_map(|path| locate(path)).find(|file| device_of(file) == Some(device))
     }
 }

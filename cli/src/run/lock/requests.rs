@@ -23,19 +23,19 @@ use std::time::Duration;
 
 use dqlite::tooling::lock_database::{SCHEMA, lock_database_of};
 use dqlite::tooling::result_codes::{AUTH, READONLY};
-use dqlite::{Cause, Client, Database, Error, Watch};
+use dqlite::{Cause, Client, Database, Error, Watch, params};
 
 use super::clock::now;
-use super::exit_notes;
-use super::fencing::MountAnnouncements;
 use super::rules::{Contender, LockChange, LockRow, LockStep, Time};
 use super::standby::{Fitness, StandbyCheck};
 use super::statements::{ContenderIdentity, LockStatement, READ};
+use super::{exit_notes, health};
 use crate::cluster::arguments::explain_read;
 use crate::cluster::locks::{Instance, rows_of};
 use crate::database::drop_unused_lock;
 use crate::database::list::shown;
 use crate::output::{print_warning, program_name};
+use crate::serve::notify::notify;
 
 /// Maximum time that one request waits for a change of the lock database. If the leader vanishes during the
 /// wait, that is noticed only afterwards.
@@ -48,6 +48,10 @@ const CHECK_BACKOFF: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Minimum time between two warnings about failed requests.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The notification of a process that waits. It reports readiness, because `systemctl start` must not block
+/// until the process gets the lock.
+const WAITING_STATUS: &str = "READY=1\nSTATUS=Waiting for the lock";
 
 /// Reason why [`LockRequests::contend`] has stopped.
 pub enum LockFailure {
@@ -70,8 +74,12 @@ pub struct LockRequests {
     database: String,
     /// The separate database that stores the lock.
     lock: Database,
-    /// The announcements of the fencing token. They start when a read shows this process as the holder.
-    announcements: MountAnnouncements,
+    /// Whether the latest read has shown this process as the holder, or its application has been started.
+    is_holder: bool,
+    /// Whether the application begins with `--before-start`.
+    has_preparation: bool,
+    /// End of the pause after another instance's failure; see [`health`]. `None` until it has been read.
+    paused_until: Option<Time>,
     /// The check of the path, with `--lock-for`.
     standby: Option<StandbyCheck>,
     watch: Watch,
@@ -95,7 +103,7 @@ impl LockRequests {
         client: &Client,
         database: &str,
         identity: ContenderIdentity,
-        announcements: MountAnnouncements,
+        has_preparation: bool,
         standby: Option<StandbyCheck>,
     ) -> LockRequests {
         // A request may take only a quarter of the lock's timeout, so that a request that hangs leaves time
@@ -107,7 +115,9 @@ impl LockRequests {
             lock: client.database(&lock_database_of(database)),
             client,
             database: database.into(),
-            announcements,
+            is_holder: false,
+            has_preparation,
+            paused_until: None,
             standby,
             watch: Watch::new(),
             rules: Contender::new(identity.token, identity.timeout),
@@ -125,7 +135,7 @@ impl LockRequests {
     /// lost or cannot be acquired.
     pub async fn contend(&mut self, extend: impl Fn(Time)) -> LockFailure {
         loop {
-            let is_holder = self.announcements.is_started();
+            let is_holder = self.is_holder;
             let may_take = match &mut self.standby {
                 Some(standby) if !is_holder && standby.is_due() => match standby.check(&self.client).await {
                     Fitness::Fit => true,
@@ -158,7 +168,7 @@ impl LockRequests {
         if self.standby.as_ref().is_some_and(|standby| !standby.has_passed) {
             return Ok(());
         }
-        if self.announcements.is_started() {
+        if self.is_holder {
             exit_notes::write(self.identity.token);
         }
         self.write(LockChange::Release(self.identity.token)).await?;
@@ -186,27 +196,23 @@ impl LockRequests {
     /// Reads the row of the lock once, carries out the step that the rules choose, and returns that step.
     /// `may_take` is false if the path of `--lock-for` must be checked again before the lock is taken.
     async fn round(&mut self, may_take: bool, extend: impl Fn(Time)) -> Result<LockStep, Error> {
+        let paused_until = self.end_of_pause().await?;
         let sent = now();
         let holder = self.read().await?;
         let is_own = holder.as_ref().is_some_and(|(holder, _)| holder.token == self.identity.token);
-        // The mounts should know the token before the first deadline starts the application. So the rules do
-        // not see this read, and the next round reads again.
-        if is_own && !self.announcements.is_started() {
-            self.announcements.start(self.identity.timeout / 4).await;
+        // The next request takes time, so the rules do not see this read, and the next round reads again.
+        if is_own && !self.is_holder && self.has_preparation {
+            self.announce_preparation().await?;
+            self.is_holder = true;
             return Ok(LockStep::Wait(Duration::ZERO));
         }
-        if is_own {
-            self.announcements.add_new_mounts();
-        } else if self.rules.deadline().is_none() {
-            self.announcements.withdraw();
-        }
+        self.is_holder = is_own || self.rules.deadline().is_some();
         let was_waiting = self.rules.deadline().is_none();
         let step = self.rules.after_read(holder.as_ref().map(|(holder, _)| *holder), sent, now());
         match (self.rules.deadline(), &holder) {
             (Some(deadline), _) => {
                 if was_waiting && self.has_waited {
                     eprintln!("{}: got the lock of {}", program_name(), self.name);
-                    crate::serve::notify::notify("STATUS=");
                 }
                 extend(deadline);
             }
@@ -214,12 +220,14 @@ impl LockRequests {
                 self.announced = Some(holder.token);
                 self.has_waited = true;
                 eprintln!("{}: waiting for the lock of {}, held by {instance}", program_name(), self.name);
-                // Report readiness, because `systemctl start` must not block until this process gets the
-                // lock.
-                crate::serve::notify::notify("READY=1\nSTATUS=Waiting for the lock");
+                notify(WAITING_STATUS);
             }
             _ => {}
         }
+        let step = match step {
+            LockStep::Write(LockChange::Take(_)) if now() < paused_until => LockStep::Wait(WATCH_MAX),
+            step => step,
+        };
         match step {
             LockStep::Write(LockChange::Take(_))
                 if let Some(standby) = self.standby.as_mut().filter(|_| !may_take) =>
@@ -241,6 +249,42 @@ impl LockRequests {
             LockStep::GiveUp => {}
         }
         Ok(step)
+    }
+
+    /// Returns the time until which this process must not take the lock. Asks the cluster only once.
+    async fn end_of_pause(&mut self) -> Result<Time, Error> {
+        if let Some(end) = self.paused_until {
+            return Ok(end);
+        }
+        let pause = health::remaining_pause(&self.lock).await?;
+        if !pause.is_zero() {
+            self.has_waited = true;
+            eprintln!(
+                "{}: pausing for {pause:?} before taking the lock of {}, because its last holder has failed",
+                program_name(),
+                self.name
+            );
+            notify(WAITING_STATUS);
+        }
+        Ok(*self.paused_until.insert(now() + pause))
+    }
+
+    /// Prints the log index to which the database can be restored if `--before-start` damages it. No former
+    /// holder can commit any more.
+    async fn announce_preparation(&self) -> Result<(), Error> {
+        let last_change = self.client.database(&self.database).query("PRAGMA dqlite_wait", params![]).await;
+        let index = match last_change {
+            // A leader that runs C dqlite does not know the pragma.
+            Err(Error::Sql(_)) => None,
+            rows => rows?.pop().map(|row| row.get::<i64>(0)).transpose()?,
+        };
+        let advice = match index {
+            Some(index @ 1..) => format!(". To undo it, restore {} to --index {index}", self.name),
+            _ => String::new(),
+        };
+        eprintln!("{}: running --before-start{advice}", program_name());
+        notify("STATUS=Running --before-start");
+        Ok(())
     }
 
     /// Returns the row of the lock and the description of its holder, or `None` if the lock is free.

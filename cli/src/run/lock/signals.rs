@@ -16,6 +16,7 @@
 
 use std::io::{self, IsTerminal};
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{process, thread};
 
 use nix::sys::signal::{SigSet, Signal};
@@ -27,6 +28,13 @@ use super::descendants::reap;
 use super::guard::{self, GuardCommand};
 use super::rules::Time;
 use super::signal_forwarder::ReceivedSignal;
+
+static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+
+/// Returns whether a signal has asked the application to end, so that its end is no failure.
+pub fn is_stopping() -> bool {
+    IS_STOPPING.load(Ordering::SeqCst)
+}
 
 /// Blocks the signals, and starts the thread that handles them. The process must have no other thread, so
 /// that all later threads inherit the signal mask.
@@ -50,7 +58,7 @@ pub fn relay(
     let has_terminal = io::stderr().is_terminal();
     let ends_waiter = move |signal| match signal {
         libc::SIGHUP => has_terminal,
-        _ => matches!(signal, libc::SIGTERM | libc::SIGINT | libc::SIGQUIT),
+        _ => guard::STOP_SIGNALS.contains(&signal),
     };
     let (cancel, cancellation) = oneshot::channel();
     thread::Builder::new().name("dqlite/signals".into()).spawn(move || {
@@ -64,6 +72,7 @@ pub fn relay(
                 }
                 signal if !is_running && ends_waiter(signal) => break signal,
                 signal if is_running && received.ssi_pid != process::id() => {
+                    IS_STOPPING.fetch_or(ends_waiter(signal), Ordering::SeqCst);
                     let received = ReceivedSignal { signal, sender: received.ssi_pid, at: now() };
                     let _ = guard::send(&guard, &GuardCommand::Signal(received));
                 }

@@ -28,13 +28,15 @@ use std::time::Duration;
 use dqlite::Client;
 use dqlite::tooling::lock_database::lock_database_of;
 use ring::rand::{SystemRandom, generate};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
+use super::application::ApplicationArguments;
 use super::clock::now;
 use super::descendants::{Descendants, Survivor};
-use super::fencing::{MountAnnouncements, export_token};
+use super::fencing::export_token;
 use super::guard::{self, GuardCommand, GuardReport};
+use super::health::HealthWatch;
 use super::link_watch::LinkWatch;
 use super::requests::{LockFailure, LockRequests};
 use super::rules::Time;
@@ -44,10 +46,12 @@ use super::{handover, mount_watch, signals, systemd};
 use crate::cluster::locks::Instance;
 use crate::database::list::{databases, shown};
 use crate::output::{failed, print_warning, printable};
+use crate::run::preload::preloading;
 use crate::run::{inherited, launch};
+use crate::serve::notify::notify;
 
 /// Exit code after the lock was lost or given up. This is `EX_TEMPFAIL`, which asks the caller to try again.
-const LOST_EXIT_CODE: i32 = 75;
+pub const LOST_EXIT_CODE: i32 = 75;
 /// Maximum time for releasing the lock. If the release takes longer, the lock is left to expire.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -63,6 +67,7 @@ pub struct LockSettings {
     pub mount_point: Option<PathBuf>,
     /// The value of `--lock-timeout`.
     pub timeout: Duration,
+    pub application: ApplicationArguments,
 }
 
 /// Event that makes this process stop waiting for the lock, or stop renewing it.
@@ -73,8 +78,10 @@ enum StopReason {
     LockFailed(LockFailure),
     /// The deadline has passed, and the guard has not reported that yet.
     Overdue,
-    /// The application can no longer use its database through its mount or link. Contains the reason.
+    /// The application can no longer use its database, or writes to a local file. Contains the reason.
     DatabaseLost(String),
+    /// The command of `--health` keeps failing. Contains the reason.
+    Unhealthy(String),
     /// This signal has cancelled the wait for the lock.
     Cancelled(i32),
 }
@@ -85,30 +92,39 @@ enum StopReason {
 /// `libraries` is the directory of the library to preload, or empty if nothing is preloaded.
 pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io::Result<Infallible> {
     let identity = identity(wanted.timeout, &command[0])?;
-    let token = export_token(identity.token, &wanted.database)?;
+    let holder = identity.token;
+    let token = export_token(holder, &wanted.database)?;
+    let rules = wanted.application.export(wanted.path.as_deref())?;
     // The relay comes first, so that its helper process does not count as a part of the application.
     let relay = systemd::Relay::create()?;
     let descendants = Descendants::adopt()?;
-    let links = LinkWatch::new(&wanted.database, wanted.path.clone(), identity.token, descendants.clone())?;
-    let guard = systemd::with_relay(relay.as_ref(), || guard::start(&token, libraries, command))?;
+    let links = LinkWatch::new(&wanted.database, wanted.path.clone(), holder, rules, descendants.clone())?;
+    let preparation = wanted.application.before_start.as_deref().filter(|command| !command.is_empty());
+    let guard =
+        systemd::with_relay(relay.as_ref(), || guard::start(&token, libraries, preparation, command))?;
     guard.set_nonblocking(true)?;
     let (deadline, deadlines) = watch::channel(None);
     let cancellation = signals::relay(guard.try_clone()?, deadlines.clone())?;
-    let (started, main_process) = mpsc::channel();
+    let (main_process, relayed_process) = mpsc::channel();
     if let Some(relay) = relay {
-        relay.start(main_process, descendants.clone())?;
+        relay.start(relayed_process, descendants.clone())?;
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _context = runtime.enter();
     let reports = tokio::net::UnixStream::from_std(guard.try_clone()?)?;
-    let announcements = MountAnnouncements::new(token, descendants.clone());
-    let holder = identity.token;
     let standby = wanted.path.clone().map(|path| StandbyCheck::new(path, &wanted.database, wanted.timeout));
     if standby.is_none() {
         runtime.spawn(warn_unless_existing(wanted.client.clone(), wanted.database.clone()));
     }
-    let mut contest = LockRequests::new(&wanted.client, &wanted.database, identity, announcements, standby);
+    let mut contest =
+        LockRequests::new(&wanted.client, &wanted.database, identity, preparation.is_some(), standby);
+    let variables = preloading(libraries).ok().filter(|_| libraries.is_absolute()).unwrap_or_default();
+    let lock = wanted.client.database(&lock_database_of(&wanted.database));
+    let health = HealthWatch::new(&wanted.application, variables, lock, holder, wanted.path.is_some());
     let extend = |until| {
+        if deadline.borrow().is_none() {
+            links.start();
+        }
         if *deadline.borrow() != Some(until) {
             // If the guard does not read its socket and the message is lost, the guard keeps the earlier
             // deadline, which is safe.
@@ -116,13 +132,27 @@ pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io:
             deadline.send_replace(Some(until));
         }
     };
-    let mut starts = deadlines.clone();
-    let unable = async {
+    let start = Notify::new();
+    let started = |pid| {
+        notify("STATUS=Running the program");
+        // There is a receiver only under systemd.
+        let _ = main_process.send(pid);
+        start.notify_one();
+    };
+    let unhealthy = async {
         tokio::select! {
-            _ = starts.wait_for(Option::is_some) => {}
+            () = start.notified() => {}
             () = systemd::feed_watchdog() => {}
         }
-        database_loss(wanted, holder, &links, descendants.clone()).await
+        health.failure(signals::is_stopping).await
+    };
+    let mut takeovers = deadlines.clone();
+    let unable = async {
+        let _ = takeovers.wait_for(Option::is_some).await;
+        tokio::select! {
+            problem = database_loss(wanted, holder, &links, descendants.clone()) => problem,
+            never = health.publish(|| links.has_used_database()) => match never {},
+        }
     };
     let end = runtime.block_on(async {
         tokio::select! {
@@ -130,11 +160,14 @@ pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io:
             report = guard::report(reports, started) => StopReason::Guard(report),
             () = overdue(deadlines) => StopReason::Overdue,
             Ok(signal) = cancellation => StopReason::Cancelled(signal),
+            problem = unhealthy => StopReason::Unhealthy(problem),
             problem = unable => StopReason::DatabaseLost(problem),
             defeat = contest.contend(extend) => StopReason::LockFailed(defeat),
         }
     });
-    let killed = if matches!(end, StopReason::Guard(Some(_))) { Ok(()) } else { descendants.end() };
+    // After a report of the guard, only a health check can be left.
+    let is_clear = matches!(end, StopReason::Guard(Some(_))) && wanted.application.health.is_none();
+    let killed = if is_clear { Ok(()) } else { descendants.end() };
     let status = announce(&end, &killed, &contest, wanted.timeout, &command[0]);
     if killed.is_err() {
         // A process of the application has survived, so the lock must not be released. Until the lock
@@ -142,17 +175,61 @@ pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io:
         // processes.
         process::exit(LOST_EXIT_CODE);
     }
-    let left = runtime.block_on(timeout(RELEASE_TIMEOUT, contest.leave()));
+    runtime.block_on(release(&end, &health, &mut contest));
+    exit(&end, status, &links)
+}
+
+/// Counts a failure of the application, if it has failed, and releases the lock.
+async fn release(end: &StopReason, health: &HealthWatch<'_>, contest: &mut LockRequests) {
+    if let Some(reason) = application_failure(end).filter(|_| !signals::is_stopping()) {
+        let pauses =
+            matches!(end, StopReason::Unhealthy(_) | StopReason::Guard(Some(GuardReport::NotPrepared(_))));
+        let _ = timeout(RELEASE_TIMEOUT, health.record_failure(&reason, pauses)).await;
+    }
+    let left = timeout(RELEASE_TIMEOUT, contest.leave()).await;
     if matches!(end, StopReason::Guard(Some(GuardReport::Ended { .. }))) && !matches!(left, Ok(Ok(()))) {
         print_warning(&format!(
             "the lock of {} may not have been released, so other instances may have to wait until it expires",
             contest.name
         ));
     }
-    if !matches!(end, StopReason::DatabaseLost(_))
-        && let Some(warning) = links.final_warning()
-    {
-        print_warning(&warning);
+}
+
+/// Returns what has gone wrong with the application. Returns `None` if it has ended normally, or only because
+/// the lock was lost.
+fn application_failure(end: &StopReason) -> Option<String> {
+    match end {
+        StopReason::Guard(Some(GuardReport::Ended { status: 0, leftovers: 0 })) => None,
+        StopReason::Guard(Some(GuardReport::Ended { status: 0, .. })) => {
+            Some("the program has left the foreground".into())
+        }
+        StopReason::Guard(Some(GuardReport::Ended { status, .. })) => {
+            Some(format!("the program has ended ({})", ExitStatus::from_raw(*status)))
+        }
+        StopReason::Guard(Some(GuardReport::NotPrepared(status))) => {
+            Some(format!("--before-start has failed ({})", ExitStatus::from_raw(*status)))
+        }
+        StopReason::Guard(Some(GuardReport::NotStarted(number))) => {
+            Some(format!("the program cannot be run: {}", io::Error::from_raw_os_error(*number)))
+        }
+        StopReason::DatabaseLost(problem) | StopReason::Unhealthy(problem) => {
+            Some(format!("the program was killed: {problem}"))
+        }
+        _ => None,
+    }
+}
+
+/// Takes a last look at the application's files, and ends this process, normally with `status`.
+fn exit(end: &StopReason, status: ExitStatus, links: &LinkWatch) -> ! {
+    if !matches!(end, StopReason::DatabaseLost(_)) {
+        if let Some(warning) = links.final_warning() {
+            print_warning(&warning);
+        } else if let Some(problem) = links.final_local_write() {
+            failed(false, &printable(&format!("the program's work is not replicated: {problem}")));
+            if status.success() {
+                process::exit(LOST_EXIT_CODE);
+            }
+        }
     }
     match status.signal() {
         Some(signal) => inherited::die_of(signal),
@@ -169,7 +246,7 @@ async fn database_loss(
 ) -> String {
     let lock = wanted.client.database(&lock_database_of(&wanted.database));
     tokio::select! {
-        problem = mount_watch::failure(&wanted.database, wanted.mount_point.clone(), processes) => problem,
+        problem = mount_watch::failure(&wanted.database, wanted.mount_point.clone(), processes, links.is_connected.clone()) => problem,
         problem = links.failure() => problem,
         problem = handover::reason(links, lock, holder) => problem,
     }
@@ -247,7 +324,11 @@ fn announce(
         StopReason::LockFailed(LockFailure::Replaced) => {
             lost(&format!("the lock of {name} was taken over or deleted"))
         }
-        StopReason::DatabaseLost(problem) => lost(problem),
+        StopReason::Guard(Some(GuardReport::NotPrepared(_))) => {
+            let reason = application_failure(end).unwrap_or_default();
+            (format!("the program was not started: {reason}"), LOST_EXIT_CODE)
+        }
+        StopReason::DatabaseLost(problem) | StopReason::Unhealthy(problem) => lost(problem),
         StopReason::Guard(None) => lost(&format!("the process {} has died", guard::NAME)),
     };
     failed(false, &printable(&problem));

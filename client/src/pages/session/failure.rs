@@ -23,7 +23,8 @@
 use std::time::Duration;
 
 use crate::pages::error::{
-    AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, CANTOPEN, Denial, Error, FULL, IOERR_READ, NOMEM, READONLY,
+    AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, CANTOPEN, Denial, Error, FULL, IOERR_READ, LEADER_REFUSES,
+    NO_LEADER, NOMEM, READONLY,
 };
 use crate::pages::now;
 use crate::rules::certificate;
@@ -138,11 +139,11 @@ impl Failures {
             RoundTripError::Misuse(problem) => problem.clone(),
             RoundTripError::NotSent(cause) if cause.is_certificate() => cause.to_string(),
             RoundTripError::Refused(error) if !error.ends_connection() => {
-                format!("the leader has refused for {limit:?}: {}", error.message)
+                format!("{LEADER_REFUSES} for {limit:?}: {}", error.message)
             }
             _ => format!(
-                "no leader has answered within {limit:?}: {last}. Check the parameter servers= and that most \
-                 voters run, then try again"
+                "{NO_LEADER} within {limit:?}: {last}. Check the parameter servers= and that most voters \
+                 run, then try again"
             ),
         }
     }

@@ -599,7 +599,10 @@ impl GatewaySession {
             Request::Leader => self.leader().await,
             Request::Client { .. } => response::welcome(&mut self.out, CLIENT_HEARTBEAT_TIMEOUT_MS),
             Request::Open { name, .. } => self.open(&name).await?,
-            Request::Options { options, last_insert_id } => self.set_options(options, last_insert_id)?,
+            Request::Options { options, last_insert_id, token } => {
+                self.databases.connection(0)?.set_token(token);
+                self.set_options(options, last_insert_id)?
+            }
             Request::Outcome(ticket) => Box::pin(self.outcome(ticket)).await?,
             Request::Reads(request) => Box::pin(self.answer_reads(request)).await?,
             Request::Patience { wait_ms } => self.set_max_wait(wait_ms),
