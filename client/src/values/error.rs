@@ -279,7 +279,11 @@ impl SqlError {
     /// Whether the request has changed nothing, and the server may accept it a moment later.
     pub(crate) fn is_temporary(&self) -> bool {
         let primary = self.code & 0xff;
-        primary == BUSY || primary == LOCKED || primary == INTERRUPT || self.is_not_leader()
+        // A former holder of an application lock is told "busy", but for ever.
+        primary == BUSY && !self.says(failure::FENCED)
+            || primary == LOCKED
+            || primary == INTERRUPT
+            || self.is_not_leader()
     }
 
     /// Whether the request may have been committed in spite of this failure.

@@ -136,7 +136,7 @@ def test_the_program_inherits_and_ends_as_without_a_lock(serve, stage, work):
     for program in [
         ["grep", "^Sig[BI]", "/proc/self/status"],
         ["ls", "/proc/self/fd"],
-        ["env", "-u", "DQLITE_LOCK_TOKEN"],
+        ["env", "-u", "DQLITE_LOCK_TOKEN", "-u", "DQLITE_LOCAL_RULES"],
         ["sh", "-c", "echo out; echo err >&2; exit 7"],
         ["sh", "-c", "kill -USR1 $$"],
         ["sh", "-c", "kill -KILL $$"],

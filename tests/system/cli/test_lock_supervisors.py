@@ -112,16 +112,16 @@ def test_systemd_is_notified_for_the_program_and_a_waiter_by_its_main_process(lo
 
         return process, notifications_until
 
-    serving = [("FDSTORE=1", 1), ("READY=1\nSTATUS=Serving", 0)]
+    serving = [("STATUS=Running the program", 0), ("FDSTORE=1", 1), ("READY=1\nSTATUS=Serving", 0)]
     holder, notifications_until = start_unit("holder", str(work / "notify"))
-    assert notifications_until(serving[1][0]) == serving
+    assert notifications_until(serving[-1][0]) == serving
     _, notifications_until = start_unit("waiter", f"@{work}", WATCHDOG_USEC=400_000)
     notifications_until("READY=1\nSTATUS=Waiting for the lock")
     for _ in range(3):
         notifications_until("WATCHDOG=1")
     holder.terminate()
-    notifications = notifications_until(serving[1][0])
-    assert [each for each in notifications if each[0] != "WATCHDOG=1"] == [("STATUS=", 0), *serving]
+    notifications = notifications_until(serving[-1][0])
+    assert [each for each in notifications if each[0] != "WATCHDOG=1"] == serving
 
 
 FAMILY = """
@@ -151,6 +151,7 @@ def test_systemd_is_notified_for_children_by_another_process_than_the_main_one(l
         manager.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         manager.settimeout(PATIENCE_S)
         process, _ = start("unit", *locked, sys.executable, "-c", FAMILY, env={"NOTIFY_SOCKET": f"@{work}"})
+        assert manager.recv(4096) == b"STATUS=Running the program"
         for _ in range(4):
             text, control, _, _ = manager.recvmsg(4096, 4096)
             senders[text.decode()] = struct.unpack("3i", control[0][2])[0]

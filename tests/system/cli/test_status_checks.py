@@ -61,6 +61,7 @@ def test_a_missing_holder_or_an_old_backup_is_a_problem_only_on_request(serve, d
         'dqlite_check_findings{code="no_standby",severity="problem",database="shop"}': "1",
         r'dqlite_check_findings{code="no_recent_backup",severity="problem",database="a \"b\"\\c"}': "1",
         'dqlite_check_lock_held{database="shop"}': "0",
+        'dqlite_check_application_working{database="shop"}': "1",
         'dqlite_check_standbys{database="shop"}': "0",
         'dqlite_check_backup_recent{database="shop"}': "1",
         r'dqlite_check_backup_recent{database="a \"b\"\\c"}': "0",

@@ -62,7 +62,8 @@ def test_the_libraries_link_no_sqlite_and_export_only_their_entry_points(stage, 
         assert not [name for name in imported if "qlite" in name]
         assert not re.search("NEEDED.*qlite", run("readelf", "-d", library))
     assert "NODELETE" in run("readelf", "-d", vfs)
-    assert b"dqlite-links" not in (stage.lib / "libdqlite.so.0").read_bytes()
+    link_code = b"is a copy of the link"
+    assert link_code in vfs.read_bytes() and link_code not in (stage.lib / "libdqlite.so.0").read_bytes()
 
 
 @pytest.mark.takes(10)

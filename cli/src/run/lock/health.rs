@@ -57,6 +57,8 @@ const SCHEMA: [&str; 2] = [
 const STATE_PERIOD: Duration = Duration::from_millis(250);
 /// Longest time between two checks until one has passed, so that a start is noticed soon.
 const FIRST_CHECK_PERIOD: Duration = Duration::from_secs(1);
+/// Shortest time that the cluster gets to show that it accepts writes.
+const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Limits for the time that an application must work until the failures before it are forgotten.
 const PROBATION_MIN: Duration = Duration::from_secs(5);
 const PROBATION_MAX: Duration = Duration::from_secs(600);
@@ -124,7 +126,7 @@ impl<'a> HealthWatch<'a> {
                 continue;
             };
             // While the cluster is down or full, no other instance would do better.
-            if is_starting || is_stopping() || !self.is_cluster_writable().await {
+            if is_starting || is_stopping() || !self.is_cluster_writable(limit / 3).await {
                 failing_since = None;
                 continue;
             }
@@ -179,9 +181,12 @@ impl<'a> HealthWatch<'a> {
         Ok((Pid::from_child(&child), tokio::net::UnixStream::from_std(output)?))
     }
 
-    async fn is_cluster_writable(&self) -> bool {
+    /// Returns whether the cluster commits a write within `limit`. A longer wait could span a whole outage.
+    async fn is_cluster_writable(&self, limit: Duration) -> bool {
         let sql = "UPDATE application SET version = random() WHERE token = ?";
-        self.lock.execute(sql, params![self.token]).await.is_ok_and(|done| done.rows_affected > 0)
+        let written =
+            timeout(limit.max(WRITE_TIMEOUT_MIN), self.lock.execute(sql, params![self.token])).await;
+        matches!(written, Ok(Ok(done)) if done.rows_affected > 0)
     }
 
     /// Keeps the tables up to date while this process holds the lock. `has_opened` says whether the

@@ -16,11 +16,12 @@
 
 use std::io::{self, IsTerminal};
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use std::{process, thread};
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use super::clock::now;
@@ -29,11 +30,15 @@ use super::guard::{self, GuardCommand};
 use super::rules::Time;
 use super::signal_forwarder::ReceivedSignal;
 
-static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+/// Time after which a request to stop is forgotten. Some applications survive SIGINT or SIGQUIT on purpose.
+const STOPPING_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// Returns whether a signal has asked the application to end, so that its end is no failure.
+/// Time of the last signal that has asked the application to end.
+static STOP_REQUESTED_AT: Mutex<Option<Time>> = Mutex::new(None);
+
+/// Returns whether a signal has recently asked the application to end, so that its end is no failure.
 pub fn is_stopping() -> bool {
-    IS_STOPPING.load(Ordering::SeqCst)
+    STOP_REQUESTED_AT.lock().is_some_and(|time| now() < time + STOPPING_TIME_MAX)
 }
 
 /// Blocks the signals, and starts the thread that handles them. The process must have no other thread, so
@@ -72,7 +77,9 @@ pub fn relay(
                 }
                 signal if !is_running && ends_waiter(signal) => break signal,
                 signal if is_running && received.ssi_pid != process::id() => {
-                    IS_STOPPING.fetch_or(ends_waiter(signal), Ordering::SeqCst);
+                    if ends_waiter(signal) {
+                        *STOP_REQUESTED_AT.lock() = Some(now());
+                    }
                     let received = ReceivedSignal { signal, sender: received.ssi_pid, at: now() };
                     let _ = guard::send(&guard, &GuardCommand::Signal(received));
                 }
