@@ -56,7 +56,10 @@ def local(path, sql):
 @pytest.mark.smoke
 def test_a_file_beside_the_link_takes_writes_only_if_it_is_named(locked, servers, work):
     (work / "other").mkdir()
-    source = OPEN_LINK + "for path in 'a.db', 'b.db', 'other/c.db': attempt(connect(path), 'VACUUM; CREATE TABLE u (a); DROP TABLE u')"
+    source = OPEN_LINK + """
+for path in "a.db", "b.db", "other/c.db":
+    attempt(connect(path), "VACUUM; CREATE TABLE u (a); DROP TABLE u")
+"""
     output = locked(source)
     assert results(output) == [REFUSED, REFUSED, "done"]
     assert "`dqlite link`" in output and "`--local a.db`" in output

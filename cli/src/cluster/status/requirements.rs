@@ -176,7 +176,8 @@ impl CheckArguments {
             values.application_working.insert(database.clone(), is_working.into());
             if let Some(failure) = failure {
                 let text = format!(
-                    "The application of {database:?} keeps failing. {failure} Read the log of its `dqlite run`."
+                    "The application of {database:?} keeps failing. {failure} Read the log of its \
+                     `dqlite run`."
                 );
                 report(FindingCode::HolderFailing, text);
             }

@@ -27,9 +27,10 @@ pub fn export_token(holder: i64, database: &str) -> io::Result<FencingToken> {
     for saved in token_search::in_own_environment().iter().flat_map(FencingToken::locks) {
         if token.locks().all(|lock| lock.database != saved.database) {
             return Err(io::Error::other(format!(
-                "the lock of {}, which the environment names, would not fence it: /proc shows no such `dqlite \
-                 run` above this one. Run nested locks as one user in one container. If the program does not \
-                 belong under that lock, remove {TOKEN_VARIABLE} and {OUTER_LOCKS_VARIABLE} from its environment",
+                "the lock of {}, which the environment names, would not fence it: /proc shows no such \
+                 `dqlite run` above this one. Run nested locks as one user in one container. If the program \
+                 does not belong under that lock, remove {TOKEN_VARIABLE} and {OUTER_LOCKS_VARIABLE} from \
+                 its environment",
                 shown(&String::from_utf8_lossy(&saved.database))
             )));
         }

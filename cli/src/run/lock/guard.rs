@@ -20,7 +20,8 @@
 //!
 //! The guard should not be killed or stopped together with `dqlite run`. It therefore has a different process
 //! name, `lock-guard`, so that `pkill dqlite` misses it. It also calls `setsid`, so that signals to the
-//! process group miss it. If the guard dies anyway, `dqlite run` kills the application.
+//! process group miss it, once it has started the application. If the guard dies anyway, `dqlite run` kills
+//! the application.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};

@@ -247,7 +247,7 @@ impl<'a> HealthWatch<'a> {
     /// Counts a failure of the application, unless another process holds the lock by now. With `pauses`,
     /// instances that start next must wait before they take the lock.
     pub async fn record_failure(&self, reason: &str, pauses: bool) -> Result<(), Error> {
-        // The last failure belongs to the same series only if it came shortly before this application's start.
+        // The last failure belongs to the same series only if it came shortly before this start.
         let sql = "REPLACE INTO failures SELECT 1, \
             1 + coalesce((SELECT count FROM failures WHERE strftime('%s') - at_s < ?), 0), \
             strftime('%s'), ?, ?, host, ? FROM holder WHERE token = ?";

@@ -147,8 +147,8 @@ impl LocalWrites {
     pub fn review(&mut self, has_opened: bool, has_ended: bool) -> Option<String> {
         if let Some(path) = self.committed_beside_link() {
             return Some(format!(
-                "it writes to the local file {}, which lies beside a link, and would be missing on the machine \
-                 that takes over the lock. {}",
+                "it writes to the local file {}, which lies beside a link, and would be missing on the \
+                 machine that takes over the lock. {}",
                 path.display(),
                 local_file_remedies(&path)
             ));

@@ -103,21 +103,11 @@ pub async fn failure(
     }
 }
 
-/// Returns the reason why the application must not start, if it needs a mount that cannot see it. A mount
-/// that does not answer soon is checked later, by [`failure`].
+/// Returns the reason why the application must not start, if it needs a mount that cannot see it. Blocks
+/// while a mount that the application needs is paused.
 pub fn unfenced_mount(named_mount: Option<&Path>) -> Option<String> {
-    let mut named = mount_points();
-    named.retain(|path| is_named(path, named_mount));
-    if named.is_empty() {
-        return None;
-    }
-    let (sender, receiver) = std::sync::mpsc::channel();
-    let ask = thread::Builder::new()
-        .spawn(move || sender.send(named.into_iter().find(|path| is_hidden_from(path))));
-    let hidden = receiver.recv_timeout(GRACE).ok()?;
-    // The caller forks next, so the thread must be gone.
-    let _ = ask.ok()?.join();
-    Some(explain_hidden(&hidden?))
+    let is_unfenced = |path: &PathBuf| is_named(path, named_mount) && is_hidden_from(path);
+    mount_points().into_iter().find(is_unfenced).map(|path| explain_hidden(&path))
 }
 
 /// Returns whether `--lock-for`, the command line or the environment names a path in the mount at `path`.

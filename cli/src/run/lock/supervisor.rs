@@ -245,8 +245,14 @@ async fn database_loss(
     processes: Descendants,
 ) -> String {
     let lock = wanted.client.database(&lock_database_of(&wanted.database));
+    let mount_failure = mount_watch::failure(
+        &wanted.database,
+        wanted.mount_point.clone(),
+        processes,
+        links.is_connected.clone(),
+    );
     tokio::select! {
-        problem = mount_watch::failure(&wanted.database, wanted.mount_point.clone(), processes, links.is_connected.clone()) => problem,
+        problem = mount_failure => problem,
         problem = links.failure() => problem,
         problem = handover::reason(links, lock, holder) => problem,
     }
