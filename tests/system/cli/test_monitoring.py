@@ -243,7 +243,9 @@ def test_each_alert_fires_on_the_metrics_of_a_real_node_and_none_without_a_cause
     age = "dqlite_database_backup_age_seconds"
     membership = max(name for name in metrics if name.startswith("dqlite_server_role"))
     healthy = {"dqlite_blocker_seconds": "3 stale", "dqlite_check_timestamp_seconds": "0+60x1600"}
-    cases = [(minutes, changes, [alert]) for alert, (minutes, changes) in OUTAGES.items()]
+    # The results of the checks vanish with the leader's machine.
+    also = {"DqliteClusterDown": ["DqliteChecksMissing"]}
+    cases = [(minutes, changes, [alert, *also.get(alert, [])]) for alert, (minutes, changes) in OUTAGES.items()]
     cases += [
         (1600, {}, []),
         # No backup ever; one that the nodes have forgotten in a restart, while it is recent and later.
@@ -255,7 +257,7 @@ def test_each_alert_fires_on_the_metrics_of_a_real_node_and_none_without_a_cause
         (10, {"dqlite_check_lock_held": "1x9 0", "dqlite_check_standbys": "1x9 0"}, []),
         (10, {"dqlite_check_complete": "1x9 0"}, []),
         (10, {"dqlite_check_complete": "0x10"}, ["DqliteChecksFailing"]),
-        (10, {"leader": VANISHED}, ["DqliteNodeMissing"]),
+        (10, {"leader": VANISHED}, ["DqliteNodeMissing", "DqliteChecksMissing"]),
         (60, {"second": VANISHED, "third": VANISHED}, ["DqliteNodeMissing"]),
         (10, {"third": "_"}, ["DqliteNodeMissing"]),
         (10, {"leader": "_", "second": "_", "third": "_"}, ["DqliteClusterDown"]),

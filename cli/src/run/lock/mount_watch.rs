@@ -171,6 +171,7 @@ impl MountWatch {
     fn await_use(&self, path: &Path, is_only: bool) -> Result<OwnedFd, Option<String>> {
         let is_named = is_named(path, self.named_mount.as_deref());
         let mut is_hidden = false;
+        let mut last_usage = None;
         let mut last_device = None;
         loop {
             let root = locate(path);
@@ -179,8 +180,11 @@ impl MountWatch {
             if device.is_some() && device != last_device {
                 is_hidden = is_hidden_from(path);
             }
+            // A mount that cannot see this process also reports what other hidden processes have opened,
+            // such as the application of a former holder. So only a new use counts.
+            let is_newly_used = last_usage.replace(usage) == Some(Usage::Unused) && usage == Usage::Working;
             if let Some(device) = device.filter(|_| is_hidden)
-                && (is_named || usage == Usage::Working || self.open_file_on(device).is_some())
+                && (is_named || is_newly_used || self.open_file_on(device).is_some())
             {
                 return Err(Some(explain_hidden(path)));
             }
@@ -193,7 +197,7 @@ impl MountWatch {
             }
             let has_none = self.started_at.elapsed() >= GRACE && !self.has_mount.load(Ordering::SeqCst);
             match (usage, root) {
-                (Usage::Working | Usage::Broken, Some(root)) => return Ok(root),
+                (Usage::Working | Usage::Broken, Some(root)) if !is_hidden => return Ok(root),
                 (Usage::Unlinked, _) if is_only || has_none => return Err(Some(explain(usage, path))),
                 (Usage::Dead, _) if is_named && has_none => return Err(Some(explain(usage, path))),
                 (Usage::Dead, _) if !is_named && !mount_points().iter().any(|listed| listed == path) => {
