@@ -10,14 +10,15 @@ use super::{circles, has_word, members, report, sources, without_comment};
 
 /// Folders and files of client/src from the bottom up. Those in one line do not import each other. Any other
 /// stands above all of them.
-const FOLDERS: [&[&str]; 7] = [
-    &["config", "link_file"],
+const FOLDERS: [&[&str]; 8] = [
+    &["config", "link_file", "link_report"],
     &["values", "link_marker"],
     &["rules"],
     &["transport"],
     &["routing"],
     &["execution", "pages"],
     &["api", "main_file"],
+    &["link_target"],
 ];
 
 /// Path of a module or an item, as its names.
