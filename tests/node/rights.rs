@@ -141,7 +141,7 @@ fn requests_about_others(ticket: OutcomeRequest) -> Vec<(Request, Answer)> {
         Patience { .. } => Patience { wait_ms: 1 }, Silence;
         Reads(ReadRequest::Age(_)) => Reads(ReadRequest::Age(freshness)), Silence;
         Open { .. } => open_request(OTHER), needs("read-only");
-        Options { .. } => Options { options, last_insert_id: 0 }, NoDatabase;
+        Options { .. } => Options { options, last_insert_id: 0, token: None }, NoDatabase;
         Prepare { .. } => prepare_request("SELECT a FROM t"), NoDatabase;
         Exec(_) => Exec(prepared(0)), NoDatabase;
         Query(_) => Query(prepared(0)), NoDatabase;
