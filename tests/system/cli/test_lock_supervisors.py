@@ -4,6 +4,7 @@ import os
 import signal
 import socket
 import struct
+import subprocess
 import sys
 from pathlib import Path
 
@@ -111,16 +112,16 @@ def test_systemd_is_notified_for_the_program_and_a_waiter_by_its_main_process(lo
 
         return process, notifications_until
 
-    serving = [("FDSTORE=1", 1), ("READY=1\nSTATUS=Serving", 0)]
+    serving = [("STATUS=Running the program", 0), ("FDSTORE=1", 1), ("READY=1\nSTATUS=Serving", 0)]
     holder, notifications_until = start_unit("holder", str(work / "notify"))
-    assert notifications_until(serving[1][0]) == serving
+    assert notifications_until(serving[-1][0]) == serving
     _, notifications_until = start_unit("waiter", f"@{work}", WATCHDOG_USEC=400_000)
     notifications_until("READY=1\nSTATUS=Waiting for the lock")
     for _ in range(3):
         notifications_until("WATCHDOG=1")
     holder.terminate()
-    notifications = notifications_until(serving[1][0])
-    assert [each for each in notifications if each[0] != "WATCHDOG=1"] == [("STATUS=", 0), *serving]
+    notifications = notifications_until(serving[-1][0])
+    assert [each for each in notifications if each[0] != "WATCHDOG=1"] == serving
 
 
 FAMILY = """
@@ -150,6 +151,7 @@ def test_systemd_is_notified_for_children_by_another_process_than_the_main_one(l
         manager.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         manager.settimeout(PATIENCE_S)
         process, _ = start("unit", *locked, sys.executable, "-c", FAMILY, env={"NOTIFY_SOCKET": f"@{work}"})
+        assert manager.recv(4096) == b"STATUS=Running the program"
         for _ in range(4):
             text, control, _, _ = manager.recvmsg(4096, 4096)
             senders[text.decode()] = struct.unpack("3i", control[0][2])[0]
@@ -201,14 +203,15 @@ def test_a_kill_that_fails_is_not_claimed(cluster, locked, start):
     assert Path(f"/proc/{pid}").exists()
 
 
-def test_a_command_that_only_asks_a_daemon_gets_a_warning(locked, run, work):
+def test_a_command_that_only_asks_a_daemon_is_refused(locked, run, work):
     for name in "docker", "systemd-run":
         (work / name).symlink_to("/bin/true")
-    for command, is_warned in [
+    for command, is_refused in [
         ([work / "docker", "run", "shop"], True),
         (["sh", "-c", "exec systemd-run --wait shop"], True),
         (["systemd-run", "--scope", "shop"], False),
         (["true", "--group", "docker"], False),
     ]:
-        output = run(*locked, *command, env={"PATH": f"{work}:{os.environ['PATH']}"})
-        assert ("inside the container or unit" in output) == is_warned, command
+        variables = os.environ | {"PATH": f"{work}:{os.environ['PATH']}"}
+        done = subprocess.run([*locked, *command], env=variables, capture_output=True, text=True, check=False)
+        assert (done.returncode, "inside the container or unit" in done.stderr) == (is_refused, is_refused), command
