@@ -72,6 +72,7 @@ const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluste
 ///
 /// Example: dqlite mount -s 10.0.0.1:9001 /mnt/dqlite
 #[derive(clap::Args)]
+#[command(mut_arg("cluster_name", |name| name.hide(true)))]
 #[command(mut_arg("timeout", |timeout| timeout.default_value(DEFAULT_TIMEOUT.0)))]
 pub struct MountArguments {
     #[command(flatten)]

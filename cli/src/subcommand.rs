@@ -71,8 +71,11 @@ pub enum ClusterUse {
     Destroys,
 }
 
-/// The options `--servers`, `--cert` and `--key`.
+/// The options `--servers`, `--cert` and `--key`, and `--cluster-name`, which stands for all three.
 pub trait ClusterOptions {
+    /// Returns the value of `--cluster-name`.
+    fn name(&self) -> Option<&str>;
+
     /// Sets the addresses, and the paths of the certificate and the key.
     fn select(&mut self, servers: Vec<String>, tls: Option<(PathBuf, PathBuf)>);
 }

@@ -39,6 +39,11 @@ pub struct ClusterArguments {
     #[arg(short = 's', long, value_name = "ADDRESS,...", value_delimiter = ',')]
     #[arg(value_parser = address_or_file)]
     servers: Vec<String>,
+    /// Take the addresses and the certificate from the file ~/.config/dqlite/NAME.env instead of client.env.
+    /// Ansible writes that file for an inventory with dqlite_cluster_name
+    #[arg(short = 'C', long, value_name = "NAME", value_parser = cluster_name)]
+    #[arg(conflicts_with_all = ["servers", "certificate", "key"])]
+    cluster_name: Option<String>,
     /// Maximum time to wait for each response from the cluster, including the time to find the leader, for
     /// example 500ms. A number without a unit means seconds
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = positive_duration)]
@@ -100,7 +105,19 @@ impl TlsArguments {
     }
 }
 
+/// Parses the name of a cluster, which becomes a part of a file's name.
+fn cluster_name(text: &str) -> Result<String> {
+    if text.is_empty() || text.contains('/') {
+        return Err(anyhow!("expected a name such as staging, and no path"));
+    }
+    Ok(text.to_owned())
+}
+
 impl ClusterOptions for ClusterArguments {
+    fn name(&self) -> Option<&str> {
+        self.cluster_name.as_deref()
+    }
+
     fn select(&mut self, servers: Vec<String>, tls: Option<(PathBuf, PathBuf)>) {
         *self = ClusterArguments::new(servers, tls, self.timeout);
     }
@@ -111,7 +128,7 @@ impl ClusterArguments {
     /// of the certificate and the key.
     pub fn new(servers: Vec<String>, tls: Option<(PathBuf, PathBuf)>, timeout: Duration) -> ClusterArguments {
         let (certificate, key) = tls.unzip();
-        ClusterArguments { servers, timeout, tls: TlsArguments { certificate, key } }
+        ClusterArguments { servers, cluster_name: None, timeout, tls: TlsArguments { certificate, key } }
     }
 
     /// Returns a client for the cluster. The client connects at its first request.

@@ -4,7 +4,7 @@
 //! An operator would otherwise type `-s`, `-c` and `-k` for every command, or export them as variables, which
 //! every application that is started from the same shell would inherit. So the client commands read
 //! `$XDG_CONFIG_HOME/dqlite/client.env`. On a node without that file, `status` and `describe` read the
-//! node's own settings instead.
+//! node's own settings instead. With `--cluster-name staging`, the file is `staging.env` in that directory.
 //!
 //! The file supplies all three values or none. If it filled gaps, `dqlite status -s OTHER` would present one
 //! cluster's certificate to another cluster, and a script for a cluster without TLS would break.
@@ -40,17 +40,10 @@ pub struct ClientSettings {
 impl ClientSettings {
     /// Reads `client.env`. If there is none and `may_use_node` is set, reads the settings of a local node.
     pub fn find(may_use_node: bool) -> Result<Option<ClientSettings>> {
-        if let Some(path) = client_file()
-            && let Some(text) = read(&path)?
+        if let Some(path) = client_file("client")
+            && let Some(settings) = ClientSettings::of_client_file(&path)?
         {
-            let shown = path.display();
-            let values = parse_client_file(&text).with_context(|| shown.to_string())?;
-            for name in values.keys().filter(|name| ![SERVERS, CERTIFICATE, KEY].contains(&name.as_str())) {
-                print_warning(&format!(
-                    "{shown}: {name} has no effect. Only {SERVERS}, {CERTIFICATE} and {KEY} count"
-                ));
-            }
-            return ClientSettings::of(&path, values, &[SERVERS], |text| path_in(&path, text)).map(Some);
+            return Ok(Some(settings));
         }
         if may_use_node && let Some(text) = read(Path::new(NODE_FILE))? {
             // A node may leave its own address out of `DQLITE_CLUSTER`.
@@ -61,6 +54,28 @@ impl ClientSettings {
                 .map(Some);
         }
         Ok(None)
+    }
+
+    /// Reads the file of the cluster `name`. No other file stands in for it, so a typing error cannot select
+    /// another cluster.
+    pub fn named(name: &str) -> Result<ClientSettings> {
+        let path = client_file(name).context("--cluster-name needs the variable HOME or XDG_CONFIG_HOME")?;
+        ClientSettings::of_client_file(&path)?.with_context(|| {
+            format!("no cluster has the name {name}: the file {} is missing or unreadable", path.display())
+        })
+    }
+
+    /// Returns `None` if there is no file at `path`.
+    fn of_client_file(path: &Path) -> Result<Option<ClientSettings>> {
+        let Some(text) = read(path)? else { return Ok(None) };
+        let shown = path.display();
+        let values = parse_client_file(&text).with_context(|| shown.to_string())?;
+        for name in values.keys().filter(|name| ![SERVERS, CERTIFICATE, KEY].contains(&name.as_str())) {
+            print_warning(&format!(
+                "{shown}: {name} has no effect. Only {SERVERS}, {CERTIFICATE} and {KEY} count"
+            ));
+        }
+        ClientSettings::of(path, values, &[SERVERS], |text| path_in(path, text)).map(Some)
     }
 
     /// Interprets the `values` of the file at `path`. `lists` are the variables that have addresses, and
@@ -113,9 +128,9 @@ fn directory(variable: &str) -> Option<PathBuf> {
     env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
-fn client_file() -> Option<PathBuf> {
+fn client_file(name: &str) -> Option<PathBuf> {
     let base = directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")))?;
-    Some(base.join("dqlite/client.env"))
+    Some(base.join(format!("dqlite/{name}.env")))
 }
 
 /// Resolves a path that the file `settings` contains. A relative path starts at the directory of that file,

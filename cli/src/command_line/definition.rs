@@ -69,7 +69,8 @@ fn help(command: &Command, groups: &[CommandGroup]) -> String {
          arguments are wrong or a data directory cannot be read.\n\n\
          Every option except --yes and --force can also come from the environment. For example,\n\
          DQLITE_SERVERS sets --servers.\n\
-         Without -s, -c and -k, client commands read these three from ~/.config/dqlite/client.env.\n\n\
+         Without -s, -c and -k, client commands read these three from ~/.config/dqlite/client.env,\n\
+         or with -C NAME from NAME.env in that directory.\n\n\
          Arguments of the SQL shell:\n\
          {{positionals}}\n\n\
          Options of the SQL shell:\n\

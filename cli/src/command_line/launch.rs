@@ -66,11 +66,17 @@ impl Invocation<'_> {
         let Some((options, usage)) = cluster.filter(|_| !given.contains_id("servers")) else {
             return Ok(Launch { process, settings: None });
         };
+        if usage == ClusterUse::Application && options.name().is_some() {
+            bail!("--cluster-name would give an application the operator's key: give -s, -c and -k instead");
+        }
         if usage == ClusterUse::Application || given.contains_id("certificate") {
             bail!(MissingCluster(""));
         }
-        let settings = ClientSettings::find(usage == ClusterUse::Inspects)?
-            .ok_or(MissingCluster(" in the environment or in ~/.config/dqlite/client.env"))?;
+        let settings = match options.name() {
+            Some(name) => ClientSettings::named(name)?,
+            None => ClientSettings::find(usage == ClusterUse::Inspects)?
+                .ok_or(MissingCluster(" in the environment or in ~/.config/dqlite/client.env"))?,
+        };
         if usage == ClusterUse::Destroys {
             print_origin(&settings);
         }

@@ -74,6 +74,7 @@ const EMPTY_SCHEMA_HEADER: [u8; 5] = [0x0d, 0, 0, 0, 0];
 /// Example: dqlite link -s 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001 --move shop db.sqlite3
 #[derive(clap::Args)]
 #[command(override_usage = USAGE)]
+#[command(mut_arg("cluster_name", |name| name.hide(true)))]
 // The link file stores `--timeout`, so the default must be that of link files.
 #[command(mut_arg("timeout", |timeout| timeout.default_value(super::parameters::DEFAULT_TIMEOUT.0)))]
 pub struct LinkArguments {

@@ -58,6 +58,27 @@ def test_the_file_supplies_all_three_values_or_none(encrypted, dqlite, client_en
     assert "client.env" not in dqlite("status", code=2)
 
 
+def test_a_name_selects_its_own_file_and_no_other(encrypted, dqlite, client_env, monkeypatch):
+    text = f"DQLITE_SERVERS={encrypted}\nDQLITE_CERT=../../cluster.crt\nDQLITE_KEY=../../cluster.key\n"
+    staging = client_env.with_name("staging.env")
+    staging.write_text(text)
+    client_env.write_text(text)
+    assert "no cluster has the name stagign" in dqlite("status", "-C", "stagign", code=2)
+    client_env.write_text("nonsense")
+    assert dqlite("-C", "staging", "shop", "CREATE TABLE t (a); SELECT 1") == "1\n"
+    assert f"from {staging}" in dqlite("database", "drop", "-C", "staging", "shop", "--yes")
+    assert "cannot be used with" in dqlite("status", "-C", "staging", "-s", encrypted, code=2)
+    assert "operator's key" in dqlite("link", "-C", "staging", "shop", "link.db", code=2)
+
+    # What is typed wins over a variable, in both directions.
+    monkeypatch.setenv("DQLITE_CLUSTER_NAME", "staging")
+    assert f"Leader: {encrypted}" in dqlite("status")
+    assert "the server encrypts" in dqlite("status", "-s", encrypted, code=1)
+    monkeypatch.setenv("DQLITE_SERVERS", "nonsense")
+    monkeypatch.setenv("DQLITE_CERT", "missing")
+    assert f"Leader: {encrypted}" in dqlite("status", "-C", "staging")
+
+
 def test_mistakes_in_the_file_are_named(dqlite, client_env):
     for text, problem in {
         "DQLITE_SERVER=127.0.0.1:1": "DQLITE_SERVER has no effect",
