@@ -123,7 +123,8 @@ install-cowsql: ## Install what `make cowsql` has built: libcowsql.so.0, cowsql.
 install-systemd: ## Install the units for systemd, their user, and their settings unless these exist (DESTDIR=, PREFIX=, SYSCONFDIR=)
 	install -d $(DESTDIR)$(PREFIX)/lib/systemd/system $(DESTDIR)$(SYSCONFDIR)/default
 	install -D -m 644 packaging/systemd/dqlite.sysusers $(DESTDIR)$(PREFIX)/lib/sysusers.d/dqlite.conf
-	for unit in dqlite.service dqlite-backup@.service dqlite-mount.service dqlite-status.service dqlite-status.timer; do \
+	for unit in dqlite.service dqlite-backup@.service dqlite-mount.service dqlite-mount@.service \
+		dqlite-status.service dqlite-status.timer; do \
 		file=$(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit; \
 		sed -e 's|/usr/bin/|$(BINDIR)/|' -e 's|/etc/|$(SYSCONFDIR)/|g' packaging/systemd/$$unit > $$file \
 		&& chmod 644 $$file || exit 1; done

@@ -79,7 +79,11 @@ def test_systemd_accepts_the_files(machine, run):
     if not shutil.which("systemd-analyze"):
         pytest.skip("systemd is not installed (make deps)")
     units = [machine.units / NODE, machine.units / BACKUP.replace("@", "@app"), machine.units / MOUNT]
-    units += [machine.units / STATUS, machine.units / "dqlite-status.timer"]
+    units += [
+        machine.units / STATUS,
+        machine.units / "dqlite-status.timer",
+        machine.units / "dqlite-mount@app.service",
+    ]
     # It only warns of keys and values that it does not know.
     assert "dqlite" not in run("systemd-analyze", "verify", "--man=no", *units)
     users = machine.root / "lib/sysusers.d/dqlite.conf"
