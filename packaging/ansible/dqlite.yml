@@ -3,9 +3,11 @@
 #
 # The steps are plays, because only a play can work on one machine at a time. Any failure ends the whole run.
 # No step depends on a handler or on an earlier run's memory, so an interrupted run can be repeated.
+# Each play names its strategy, because another one from ansible.cfg would let machines overtake each other.
 
 - name: Check the command
   hosts: localhost
+  strategy: linear
   gather_facts: false
   tags: [always]
   tasks:
@@ -17,6 +19,7 @@
 
 - name: Look at all machines
   hosts: dqlite
+  strategy: linear
   gather_facts: false
   become: true
   any_errors_fatal: true
@@ -30,6 +33,7 @@
 
 - name: Create the secrets, and start the nodes that are not running
   hosts: dqlite_reachable
+  strategy: linear
   gather_facts: false
   become: true
   any_errors_fatal: true
@@ -46,6 +50,7 @@
   serial: 1
   # group_by has filled the group in the order in which the machines answered, which differs between runs.
   order: sorted
+  strategy: linear
   gather_facts: false
   become: true
   any_errors_fatal: true
@@ -60,6 +65,7 @@
 
 - name: Run the backup and the applications
   hosts: dqlite_reachable
+  strategy: linear
   gather_facts: false
   become: true
   any_errors_fatal: true

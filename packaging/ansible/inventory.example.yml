@@ -19,8 +19,9 @@ dqlite:
 
     # The directory on your machine with the packages dqlite-tools and dqlite-vfs.
     dqlite_packages: ~/dqlite/build/deb
-    # The directory on your machine in which the first run creates the certificates and the backup's key.
-    dqlite_secrets: ~/dqlite-certs
+    # The first run creates the certificates and the backup's key in ~/dqlite-certs on your machine. A second cluster
+    # needs a name. It then gets ~/dqlite-certs-NAME, and `dqlite status -C NAME` selects it.
+    # dqlite_cluster_name: staging
     # Metrics for Prometheus. The port has no authentication, so a node opens it only at its own address.
     dqlite_node_settings: {DQLITE_METRICS: "{{ dqlite_address }}:9101"}
 
@@ -42,10 +43,24 @@ dqlite:
         directory: /srv/shop
         # The path at which the application opens its SQLite database.
         file: /srv/shop/db.sqlite3
-        # These commands run together on one of the machines.
+        # These commands run before the processes, at every start and every failover. They must be safe to repeat.
+        before_start:
+          - venv/bin/python manage.py migrate --no-input
+        # These commands run together on one of the machines. They have the syntax of systemd's ExecStart=.
         processes:
           - venv/bin/gunicorn --bind 0.0.0.0:8000 shop.wsgi
           - venv/bin/python manage.py worker
+        # The playbook waits for this URL. If it keeps failing later, the other machine takes over.
+        health: http://localhost:8000/health
+        # Periodic jobs, which run only where the application runs. The schedule is that of systemd's OnCalendar=.
+        timers:
+          - {name: sessions, schedule: "03:30", command: venv/bin/python manage.py clearsessions}
+        # Further lines for the unit:
+        # service: [EnvironmentFile=/etc/shop.env]
+        # For a program with SQLite built in, such as Gitea:
+        # mount: true
+        # SQLite files that are not replicated:
+        # local: ["cache-*.db"]
         # If the application has data already: the machine that has the file, and the units that use it.
         # move_from: web1
         # old_units: [shop.service, shop-worker.service]

@@ -58,8 +58,8 @@ def install_ansible(run, share, desk, version):
 
 
 @pytest.fixture
-def site(run, work, image, share):
-    """Three machines for nodes and two for the application, which runs on a plain file on web1."""
+def empty_site(run, work, image, share):
+    """Only the workstation."""
     from harness.production import Site
 
     site = Site(run, work, image, share)
@@ -67,12 +67,29 @@ def site(run, work, image, share):
         site.desk("apt-get install --yes /share/first/dqlite-tools_*.deb")
         if version := os.environ.get("ANSIBLE_CORE"):
             install_ansible(run, share, site.desk, version)
-        for zone in 1, 2, 3:
-            site.add(f"db{zone}", dqlite_zone=zone)
-        for name in "web1", "web2":
-            site.add(name)
-        site.start_old_application("web1")
-        site.shop |= {"machines": ["web1", "web2"], "move_from": "web1", "old_units": ["shop.service"]}
         yield site
     finally:
         site.close()
+
+
+@pytest.fixture
+def small_site(empty_site):
+    """One machine for a node, and two for applications. web2 runs the backup."""
+    empty_site.add("db1", dqlite_zone=1)
+    for name in "web1", "web2":
+        empty_site.add(name)
+    empty_site.settings["dqlite_backup"]["machine"] = "web2"
+    return empty_site
+
+
+@pytest.fixture
+def site(empty_site):
+    """Three machines for nodes and two for the application, which runs on a plain file on web1."""
+    site = empty_site
+    for zone in 1, 2, 3:
+        site.add(f"db{zone}", dqlite_zone=zone)
+    for name in "web1", "web2":
+        site.add(name)
+    site.start_old_application("web1")
+    site.shop |= {"machines": ["web1", "web2"], "move_from": "web1", "old_units": ["shop.service"]}
+    return site

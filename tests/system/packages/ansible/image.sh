@@ -6,7 +6,10 @@ root=$1/root
 mirror=$(sh tests/packaging/mirror.sh) || { echo "image: skipped: $mirror"; exit 77; }
 
 mmdebstrap --variant=apt --include=systemd-sysv,dbus,procps,iproute2,openssh-server,python3,python3-apt,sqlite3,sudo \
-    --include=ansible-core,age,fuse3,openssh-client bookworm "$root" "$mirror"
+    --include=ansible-core,age,fuse3,git,needrestart,openssh-client bookworm "$root" "$mirror"
+
+# As on Ubuntu, apt restarts the services whose programs or libraries it has replaced.
+echo "\$nrconf{restart} = 'a';" > "$root/etc/needrestart/conf.d/automatic.conf"
 
 # The machines have no route to a mirror, and must not change the settings of the kernel that they share with the host.
 rm -f "$root/etc/apt/sources.list" "$root/etc/resolv.conf" "$root/etc/hostname"

@@ -9,7 +9,7 @@ import pytest
 from cluster import wait_for
 from harness import ROOT
 from harness.containers import HUB
-from harness.production import APPLICATION, FILE, NEW_CLUSTER, PAGE, RESTORE, changes
+from harness.production import APPLICATION, FILE, NEW_CLUSTER, PAGE, RECOVER, RESTORE, changes
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3600)]
 
@@ -35,7 +35,7 @@ def bucket(site, minio, run, work):
     site.settings["dqlite_backup"] |= {
         "place": "s3://backups/all",
         "access_key_id": "tester",
-        "secret_access_key": S3_SECRET,
+        "secret_access_key": site.encrypt(S3_SECRET),
         "settings": {"AWS_REGION": "us-east-1", "AWS_ENDPOINT_URL": f"http://{HUB}:9000"},
     }
     return f"AWS_ACCESS_KEY_ID=tester AWS_SECRET_ACCESS_KEY={S3_SECRET} AWS_REGION=us-east-1 AWS_ENDPOINT_URL=http://{HUB}:9000"
@@ -168,12 +168,12 @@ def test_slips_in_the_inventory_leave_the_application_running(site):
     ]
     site.refusal("can't open file")
     site.verify()
-    assert site.holder() == holder and "shopp" not in site[holder]("cat /etc/dqlite/applications/shop")
+    assert site.holder() == holder and "shopp" not in site[holder](f"systemctl cat {APPLICATION}")
     site.settings["dqlite_applications"] = [site.shop | {"processes": [web, f"{worker} --new"]}]
     site.play()
     site.verify()
     assert site.holder() != holder
-    assert all("--new" in site[name]("cat /etc/dqlite/applications/shop") for name in ("web1", "web2"))
+    assert all("--new" in site[name](f"systemctl cat {APPLICATION}") for name in ("web1", "web2"))
 
     site.settings["dqlite_applications"] = [site.shop | {"removed": True}]
     site.play()
@@ -210,7 +210,7 @@ def test_lost_and_unreachable_machines(site):
     site.verify()
     site.add("db4", dqlite_zone=3)
     site.add("web3")
-    site.shop["machines"].append("web3")
+    site.shop["machines"] = sorted({"web1", "web2", "web3"} - {holder})
     site.hosts[holder]["dqlite_removed"] = True
     lost = site.hosts.pop("db3")
     site.refusal("192.0.2.3:9001 is a member, but is not among the expected ones")
@@ -339,7 +339,8 @@ def test_refusals(site, bucket):
     assert changes(site.refusal("No node has data")) == 0
     assert changes(site.refusal("s3://backups/all is not known to be empty", NEW_CLUSTER)) == 0
     site.settings["dqlite_backup"]["place"] = "s3://backups/second"
-    site.play(f"{NEW_CLUSTER} --skip-tags applications")
+    assert changes(site.refusal("belongs to another cluster", NEW_CLUSTER)) == 0
+    site.play(RECOVER)
     site.refusal("There is no database shop")
     key = "DQLITE_ENCRYPTION_KEY=~/dqlite-certs/backup-key.txt"
     site.operator(f"BACKUP=s3://backups/all; {bucket} {key} {RESTORE}")
@@ -351,9 +352,9 @@ def test_refusals(site, bucket):
 
 
 def test_secrets_stay_private_and_an_outdated_copy_undoes_no_revocation(site):
-    password = "it's a $ecret"
-    site.shop["service"] = [f'Environment="PASSWORD={password}" UNIT=%n', "Nice=5"]
-    site.settings["dqlite_backup"]["settings"] = {"AWS_SESSION_TOKEN": "a $ecret"}
+    password = "it's a {{ $ecret"
+    site.shop["service"] = [site.encrypt(f'Environment="PASSWORD={password}" UNIT=%n'), "Nice=5"]
+    site.settings["dqlite_backup"]["settings"] = {"AWS_SESSION_TOKEN": site.encrypt("a $ecret")}
     site.settings["dqlite_node_settings"] = {"DQLITE_METRICS": "{{ dqlite_address }}:9101"}
     assert "$ecret" not in site.play(f"{NEW_CLUSTER} --diff")
     site.verify()

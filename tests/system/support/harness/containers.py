@@ -80,6 +80,8 @@ class Container:
         for part in "disk", "overlay", "root":
             (self.folder / part).mkdir(parents=True, exist_ok=True)
         options = [f"--machine={self.name}", f"--network-namespace-path={self.network.path}"]
+        if Path("/dev/fuse").exists():
+            options.append("--bind=/dev/fuse")
         command = ["unshare", "--mount", "sh", "-ec", BOOT, self.folder, self.image, self.group]
         self.process = self.run.start(*command, *options, f"--bind-ro={self.share}:/share")
 

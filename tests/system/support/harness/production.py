@@ -20,8 +20,19 @@ RECOVERY = (
     (ROOT / "docs/guide/restore.md").read_text().partition("\n## Recover from the loss of all nodes\n")[2]
 )
 (RESTORE,) = re.findall(r"dqlite restore --all .*", RECOVERY.partition("\n## ")[0])
+RECOVER = " ".join(re.findall(r"`(-e dqlite_new_cluster[^`]*)`", RECOVERY)[0].split())
 # The last part of each address.
-NUMBERS = {"db1": 1, "db2": 2, "db3": 3, "db4": 4, "web1": 11, "web2": 12, "web3": 13, "desk": 100}
+NUMBERS = {
+    "db1": 1,
+    "db2": 2,
+    "db3": 3,
+    "db4": 4,
+    "web1": 11,
+    "web2": 12,
+    "web3": 13,
+    "stage1": 21,
+    "desk": 100,
+}
 FILE = "/srv/shop/db.sqlite3"
 APPLICATION = "dqlite-app-shop"
 OLD_UNIT = """
@@ -93,6 +104,13 @@ class Site:
     def operator(self, script: str) -> str:
         return self.desk(script, "admin")
 
+    def encrypt(self, text: str) -> dict[str, str]:
+        """Returns the value for an inventory that has the text in Ansible Vault."""
+        self.desk.write("password", "secret", "admin")
+        self.operator("printf '[defaults]\\nvault_password_file = ~/password\\n' > .ansible.cfg")
+        self.desk.write("text", text, "admin")
+        return {"__ansible_vault": self.operator("ansible-vault encrypt --output=- text 2> /dev/null")}
+
     def write_inventory(self) -> None:
         inventory = {"dqlite": {"hosts": self.hosts, "vars": self.settings}}
         self.desk.write("production.yml", json.dumps(inventory, indent=1), "admin")
@@ -135,9 +153,16 @@ class Site:
     def status(self) -> dict:
         return json.loads(self.desk.attempt("dqlite status --json", "admin").stdout)
 
-    def holder(self) -> str:
-        (lock,) = self.status()["locks"]
-        return lock["holder"]["host"]
+    def lock(self, database: str) -> dict:
+        (lock,) = [lock for lock in self.status()["locks"] if lock["database"] == database]
+        return lock
+
+    def holder(self, database: str = "shop") -> str:
+        return self.lock(database)["holder"]["host"]
+
+    def application(self, database: str) -> dict:
+        """Returns what the holder reports about its application, if there is a holder."""
+        return self.lock(database)["application"] or {}
 
     def processes(self) -> dict[str, str]:
         """Returns the main processes of the units of dqlite on all running machines."""

@@ -1,6 +1,6 @@
 # shellcheck shell=sh
 # check-units.sh UNIT[=PROCESS]...: fails, and prints the unit's last messages, unless each unit keeps its main process
-# for some seconds. With PROCESS, the unit has just been given work, and must still have that process after 10 s.
+# for some seconds. With PROCESS, the unit has been given work, and must still have that process.
 set -eu
 export SYSTEMD_COLORS=0
 
@@ -16,11 +16,10 @@ for each in "$@"; do
         [ "$age_s" -ge 30 ] || sleep 3
     else
         process=${each##*=}
-        sleep 10
     fi
     if [ "$process" = 0 ] || [ "$process" != "$(main_process "$unit")" ]; then
         echo "$unit does not keep running:"
-        journalctl --no-pager --lines=10 --output=cat --unit="$unit"
+        journalctl --no-pager --lines=20 --output=cat --unit="$unit"
         exit 1
     fi
 done

@@ -6,6 +6,8 @@ checksum=$1
 shift
 
 export DEBIAN_FRONTEND=noninteractive
+# On Ubuntu, needrestart would restart services on all machines at once.
+export NEEDRESTART_SUSPEND=1
 rm -f /var/lib/dqlite-ansible/packages
 # An earlier run may have been interrupted. If dpkg is busy, apt waits for it below.
 dpkg --force-confold --configure --pending || true

@@ -9,11 +9,18 @@ specifiers only there.
 """
 
 import codecs
+import itertools
 import re
 
 WORD = r"""(?:\\.|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[^\s"'\\])+"""
 QUOTED = r"""(\\.)|"((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'"""
 ESCAPE = r"""\\(?:[abfnrtvs\\"']|x[0-9a-fA-F]{2}|[0-7]{3}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8})"""
+
+# Settings about the start, the output and the end of a long-running process.
+LIFE_CYCLE = (
+    r"\s*(Exec(Condition|Start|Reload|Stop)\w*|Type|Restart\w*|Remain\w*|Watchdog\w*|Timeout\w*|RuntimeMax\w*"
+    r"|Kill\w*|Notify\w*|PIDFile|Sockets|BusName|\w+Action|SuccessExitStatus|Standard\w+)\s*="
+)
 
 
 def decode(word: str) -> str:
@@ -59,8 +66,14 @@ def split_service(service: list[str] | str) -> dict[str, object]:
     return {"variables": variables, "lines": [line for line in lines if line]}
 
 
+def job_lines(lines: list[str]) -> list[str]:
+    """Returns the lines that also suit a short job of the application, such as its limits and its sandbox."""
+    own_section = itertools.takewhile(lambda line: not line.strip().startswith("["), lines)
+    return [line for line in own_section if not re.match(LIFE_CYCLE, line)]
+
+
 class FilterModule:
     """Ansible finds filters through a class with this name."""
 
     def filters(self) -> dict[str, object]:
-        return {"dqlite_split_service": split_service}
+        return {"dqlite_split_service": split_service, "dqlite_job_lines": job_lines}

@@ -6,12 +6,20 @@ argument_specs:
       dqlite_packages:
         description: Directory on the operator's machine with the packages dqlite-tools and dqlite-vfs.
         required: true
+      dqlite_cluster_name:
+        description: Gives the cluster its own secrets and its own name for `dqlite -C`.
       dqlite_secrets:
         description: Directory on the operator's machine for the certificates and the backup's key.
       dqlite_client_env:
         description: File on the operator's machine from which the dqlite command takes this cluster.
       dqlite_new_cluster:
         description: Allows creating a cluster. Give it with -e for the first run, and not in the inventory.
+        type: bool
+      dqlite_lost_cluster:
+        description: Lets this cluster take over the secrets of a lost one. Give it with -e for one run.
+        type: bool
+      dqlite_new_backup:
+        description: Allows starting the backup anew at an empty place. Give it with -e for one run.
         type: bool
       dqlite_wait_seconds:
         description: Time that a unit gets to restart, and the cluster to become healthy after each step.
@@ -44,14 +52,14 @@ argument_specs:
             required: true
           access_key_id:
             description: Credentials for S3, unless the machine has a role of its own.
+          # With no_log, Ansible's check would refuse a value from Ansible Vault. It prints no text anyway.
           secret_access_key:
             description: The secret of these credentials.
-            no_log: true
           settings:
             description: Further variables for the backup, such as DQLITE_KEEP and AWS_REGION.
             type: dict
       dqlite_applications:
-        description: SQLite programs that use link files.
+        description: SQLite programs that use link files or mounts.
         type: list
         elements: dict
         required_by: {move_from: [old_units]}
@@ -74,10 +82,37 @@ argument_specs:
             description: Absolute path at which the application opens its database.
             required: true
           processes:
-            description: Commands that run together. Each begins with its program, and stays in the foreground.
+            description: Commands that run together, in the syntax of ExecStart=. Each stays in the foreground.
             type: list
             elements: str
             required: true
+          before_start:
+            description: Commands that run under the lock before the processes, at every takeover.
+            type: list
+            elements: str
+          health:
+            description: URL at which the application answers on its own machine if it works.
+          mount:
+            description: Gives the application a mount instead of a link file, because it has SQLite built in.
+            type: bool
+          local:
+            description: Patterns for the SQLite files that are not replicated.
+            type: list
+            elements: str
+          timers:
+            description: Periodic jobs, which run on the machine that has the lock.
+            type: list
+            elements: dict
+            options:
+              name:
+                description: Name of the job.
+                required: true
+              schedule:
+                description: When the job runs, in the syntax of OnCalendar=.
+                required: true
+              command:
+                description: The job, in the syntax of ExecStart=.
+                required: true
           service:
             description: Further lines for the section [Service] of the application's unit.
             type: list

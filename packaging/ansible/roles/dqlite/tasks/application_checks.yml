@@ -1,9 +1,8 @@
 ---
-# Refuses the application dqlite_name on this machine if it is not clear where its data is.
+# Refuses the application dqlite_name on this machine if it is not clear where its data is, or if it could not start.
 
 - name: Check the data of {{ dqlite_name }}
   vars:
-    dqlite_path: "{{ dqlite_machine.applications[dqlite_name] }}"
     dqlite_database_exists: "{{ dqlite_name in dqlite_databases }}"
     dqlite_is_source: "{{ dqlite_app.move_from | default('') == inventory_hostname }}"
   block:
@@ -20,6 +19,13 @@
           {{ dqlite_name }} runs with the file {{ dqlite_machine.instances[dqlite_name] }}, but the inventory has
           {{ dqlite_app.file }}. If the path really changes, first stop the application with "removed: true".
       when: dqlite_machine.instances[dqlite_name] | default(dqlite_app.file) != dqlite_app.file
+
+    - name: Refuse a symbolic link in the place of the mount's own
+      ansible.builtin.fail:
+        msg: >-
+          {{ dqlite_app.file }} is a symbolic link, and was not changed. With "mount: true", set file to the path that
+          the link leads to, or remove the link.
+      when: dqlite_app.mount and dqlite_path.is_other_symbolic_link
 
     # After an interrupted move, `dqlite link --move` compares the two, and refuses if they differ.
     - name: Refuse a file whose database exists
@@ -47,7 +53,7 @@
       when:
         - dqlite_app.move_from is defined and not dqlite_database_exists
         - dqlite_is_source and not dqlite_path.is_sqlite_file
-          or dqlite_app.move_from not in dqlite_app.machines | intersect(dqlite_staying)
+          or dqlite_app.move_from not in dqlite_app.machines
 
     - name: Refuse to move a file without its old units
       ansible.builtin.fail:
@@ -63,7 +69,7 @@
       ansible.builtin.command:
         argv: [dqlite, link, --json, --show, "{{ dqlite_app.file }}"]
       register: dqlite_shown_link
-      when: not (ansible_check_mode and dqlite_installed is defined)
+      when: not dqlite_path.is_mounted and not (ansible_check_mode and dqlite_installed is defined)
       check_mode: false
       changed_when: false
 
@@ -86,3 +92,18 @@
       when: >-
         dqlite_links[dqlite_name].database not in [none, dqlite_name]
         or dqlite_links[dqlite_name].parameters['_cluster'] | default(dqlite_cluster_id) != dqlite_cluster_id
+        or dqlite_path.is_mounted and dqlite_path.mounted_cluster not in dqlite_cluster_ids + [dqlite_cluster_id]
+
+    - name: Let systemd check its units and its programs
+      ansible.builtin.command:
+        cmd: sh
+        stdin: "{{ lookup('template', 'check.sh.j2') }}"
+      register: dqlite_unit_check
+      no_log: true
+      changed_when: false
+      failed_when: false
+
+    - name: Refuse an application that could not start
+      ansible.builtin.fail:
+        msg: "{{ dqlite_name }} could not start with these settings, so it was not changed: {{ dqlite_unit_check.stdout }}"
+      when: not ansible_check_mode and dqlite_unit_check.rc != 0

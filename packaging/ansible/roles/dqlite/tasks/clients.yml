@@ -25,6 +25,35 @@
   ansible.builtin.include_tasks: backup.yml
   when: inventory_hostname == dqlite_backup.machine
 
+# The cluster would count it as late for ever.
+- name: Retire the place that the backup has left
+  ansible.builtin.command:
+    argv: [dqlite, backup, "--retire={{ item }}"]
+    # Without this, --check would not show the step.
+    removes: /
+  environment: "{{ dqlite_operator }}"
+  loop: "{{ dqlite_status.continuous_backups | default([]) | map(attribute='location') | unique | list }}"
+  when:
+    - (item | regex_replace('@[^/]*', '') if item is match('s3://[^/]*@') else item) == dqlite_owner.backup | default('')
+    - dqlite_owner.backup != dqlite_backup_location
+  delegate_to: localhost
+  run_once: true
+  become: false
+  vars:
+    ansible_become: false
+
+- name: Record the cluster to which the secrets belong
+  ansible.builtin.copy:
+    content: "{{ {'id': dqlite_status.cluster_id, 'servers': dqlite_servers, 'backup': dqlite_backup_location} | to_nice_json }}\n"
+    dest: "{{ dqlite_owner_path }}"
+    mode: "0600"
+  when: not ansible_check_mode
+  delegate_to: localhost
+  run_once: true
+  become: false
+  vars:
+    ansible_become: false
+
 - name: Set up the applications
   tags: [applications]
   block:
@@ -64,6 +93,29 @@
         mode: "0755"
       when: dqlite_own_applications | length > 0
 
+    - name: Write the script that requests a health URL
+      ansible.builtin.copy:
+        src: request-health.py
+        dest: "{{ dqlite_health_script }}"
+        mode: "0644"
+      when: dqlite_apps | selectattr('name', 'in', dqlite_own_applications) | selectattr('health', 'defined') | list | length > 0
+
+    - name: Remove the periodic jobs that the inventory does not have # noqa: command-instead-of-module
+      ansible.builtin.shell:
+        cmd: >-
+          systemctl disable --now {{ item }}.timer; systemctl stop {{ item }}.service; systemctl reset-failed {{ item }}.service;
+          rm -f {{ item }}.timer {{ item }}.service && systemctl daemon-reload
+        chdir: /etc/systemd/system
+        removes: /etc/systemd/system/{{ item }}.service
+      vars:
+        dqlite_own_jobs: >-
+          {% set found = [] -%}
+          {% for each in dqlite_apps if each.name in dqlite_own_applications -%}
+          {% set _ = found.extend(['dqlite-job-%s@' | format(each.name)] | product(each.timers | map(attribute='name')) | map('join')) -%}
+          {% endfor -%}
+          {{ found }}
+      loop: "{{ dqlite_machine.jobs | difference(dqlite_own_jobs) }}"
+
     - name: Set up each application
       ansible.builtin.include_tasks: application.yml
       loop: "{{ dqlite_application_names }}"
@@ -76,6 +128,13 @@
         state: stopped
         enabled: false
       loop: "{{ dqlite_machine.instances | list | difference(dqlite_own_applications) }}"
+
+    - name: Stop their mounts
+      ansible.builtin.systemd:
+        name: dqlite-mount@{{ item }}.service
+        state: stopped
+        enabled: false
+      loop: "{{ dqlite_machine.mounts | difference(dqlite_own_applications) }}"
 
 - name: Let each node check the applications and the backup every minute
   when: dqlite_machine.is_node and not dqlite_machine.is_removed
@@ -128,7 +187,7 @@
         ansible_become: false
       check_mode: false
       changed_when: false
-      failed_when: dqlite_summary.rc != 0 and not ansible_check_mode
+      failed_when: dqlite_summary.rc != 0 and not ansible_check_mode and not dqlite_has_only_late_backups
 
     - name: Show the status
       ansible.builtin.debug:

@@ -2,12 +2,12 @@
 # Writes the script, the variables and the unit of the application dqlite_name.
 
 - name: Write the script that runs its processes
-  ansible.builtin.template:
-    src: application.sh.j2
+  ansible.builtin.copy:
+    content: "#!/bin/bash\n{{ lookup('file', 'launch.sh') }}\n"
     dest: "{{ dqlite_script }}"
     mode: "0755"
-    validate: bash -n %s
   register: dqlite_script_file
+  diff: false
 
 # The lines of "service" may have secrets, and `systemctl show` tells every user the variables of a unit.
 - name: Write its variables
@@ -23,7 +23,7 @@
 - name: Write its unit
   ansible.builtin.template:
     src: application.service.j2
-    dest: /etc/systemd/system/{{ dqlite_unit }}
+    dest: /etc/systemd/system/{{ dqlite_app_unit }}
     mode: "0600"
   register: dqlite_service_file
   diff: false

@@ -59,8 +59,17 @@
     msg: Only removed nodes have data, so nothing was changed. Keep at least one of them for this run.
   when: dqlite_cluster_exists and dqlite_nodes | selectattr('has_data') | list | length == 0
 
-- name: Make sure that no backup is in the way
-  when: not dqlite_cluster_exists or 'backup-key.txt' not in dqlite_known_secrets
+- name: Look at the backup's place
+  vars:
+    dqlite_needs_empty_place: "{{ not dqlite_cluster_exists or 'backup-key.txt' not in dqlite_known_secrets }}"
+    # A directory of secrets from 0.4.0 has no record, and its cluster has had a backup.
+    dqlite_needs_history: >-
+      {{ not dqlite_needs_empty_place and not dqlite_new_backup | bool and dqlite_owner.backup | default('unknown') != '' }}
+    dqlite_is_bucket: "{{ dqlite_backup.place.startswith('s3://') }}"
+    dqlite_listing: "{{ dqlite_bucket.stdout | default('{}', true) | from_json }}"
+    dqlite_place_is_empty: >-
+      {{ dqlite_listing.code | default('') == 'empty' if dqlite_is_bucket
+         else not hostvars[dqlite_backup.machine].dqlite_machine.backup_has_files }}
   block:
     # The credentials go through standard input, because Ansible prints the environment with -vvv.
     - name: Look into the bucket
@@ -74,9 +83,11 @@
             exec dqlite backup list --json "$0"
           - "{{ dqlite_backup.place }}"
         stdin: "{{ dqlite_backup.access_key_id | default('') }}\n{{ dqlite_backup.secret_access_key | default('') }}"
-      environment: "{{ dqlite_backup.settings | default({}) }}"
+      environment: "{{ dqlite_backup.settings | default({}) | dqlite_plain }}"
       register: dqlite_bucket
-      when: dqlite_backup.place.startswith('s3://')
+      when:
+        - dqlite_is_bucket
+        - dqlite_needs_empty_place or dqlite_needs_history and dqlite_owner.backup | default('') != dqlite_backup_location
       no_log: true
       check_mode: false
       changed_when: false
@@ -90,11 +101,23 @@
           {{ 'Restore the key from your copy, or choose a new place for the backup.' if dqlite_cluster_exists
              else 'If it has the backup of a lost cluster, follow "Recover from the loss of all nodes" in the manual.' }}
           {{ dqlite_listing.error | default(dqlite_bucket.stderr | default('')) }}
-      vars:
-        dqlite_listing: "{{ dqlite_bucket.stdout | default('{}', true) | from_json }}"
-      when: >-
-        (dqlite_listing.code | default('') != 'empty' if dqlite_backup.place.startswith('s3://')
-        else hostvars[dqlite_backup.machine].dqlite_machine.backup_has_files)
+      when: dqlite_needs_empty_place and not dqlite_place_is_empty
+
+    # The backup of a cluster without databases has no files.
+    - name: Ask whether the backup should have files
+      ansible.builtin.command: dqlite database list --json --timeout=10s
+      environment: "{{ dqlite_operator }}"
+      register: dqlite_backed_up
+      when: dqlite_needs_history and dqlite_place_is_empty
+      check_mode: false
+      changed_when: false
+      failed_when: false
+
+    - name: Remember whether the backup would start anew
+      ansible.builtin.set_fact:
+        dqlite_loses_history: >-
+          {{ dqlite_backed_up is not skipped
+             and (dqlite_backed_up.rc != 0 or (dqlite_backed_up.stdout | from_json).databases | length > 0) }}
 
 - name: Make sure that a changed certificate belongs to this cluster
   when: dqlite_cluster_exists
@@ -124,6 +147,17 @@
           The reason: {{ (dqlite_trial.stdout | from_json).error }}
       when: dqlite_trial is not skipped and 'error' in dqlite_trial.stdout | from_json
 
+- name: Make sure that the secrets and the machines belong to this cluster
+  ansible.builtin.import_tasks: owner_checks.yml
+
+- name: Refuse to start the backup anew
+  ansible.builtin.fail:
+    msg: >-
+      {{ dqlite_backup.machine }} finds no backup at {{ dqlite_backup.place }}, so nothing was changed. A new one could
+      not restore or undo anything earlier. Correct the place, mount its disk, or copy the old backup there. To start a
+      new backup, add -e dqlite_new_backup=true.
+  when: dqlite_loses_history
+
 - name: Read the checksums of the rights and the certificate
   ansible.builtin.import_tasks: checksums.yml
 
@@ -144,8 +178,8 @@
 - name: Refuse to redirect the operator's commands
   ansible.builtin.fail:
     msg: >-
-      {{ dqlite_client_env_path }} selects another cluster, so nothing was changed. Remove that file, or set
-      dqlite_client_env to another path.
+      {{ dqlite_client_env_path }} selects another cluster, so nothing was changed. Give this cluster a
+      dqlite_cluster_name of its own, or remove that file.
   when: dqlite_client_env_path is file and dqlite_operator.DQLITE_CERT | quote not in lookup('file', dqlite_client_env_path)
 
 - name: Create the directory of the secrets
@@ -154,6 +188,13 @@
     state: directory
     mode: "0700"
   when: dqlite_secrets_path is not directory
+
+- name: Reserve the secrets for the new cluster
+  ansible.builtin.copy:
+    content: "{{ {'id': '', 'servers': dqlite_servers, 'backup': ''} | to_nice_json }}\n"
+    dest: "{{ dqlite_owner_path }}"
+    mode: "0600"
+  when: not ansible_check_mode and (not dqlite_cluster_exists or 'backup-key.txt' not in dqlite_known_secrets)
 
 - name: Create the certificates and the backup's key
   ansible.builtin.command:
@@ -174,6 +215,18 @@
   loop: "{{ dqlite_creations | rejectattr('file', 'in', dqlite_known_secrets) | list }}"
   loop_control:
     label: "{{ item.file }}"
+
+# The certificate is replaced last, so that a run which was interrupted renews it again.
+- name: Renew the client certificates that expire soon
+  ansible.builtin.shell:
+    cmd: >-
+      rm -f .renewed.crt .renewed.key && dqlite certificate client {{ item }} --out .renewed
+      && mv .renewed.key {{ item }}.key && mv .renewed.crt {{ item }}.crt
+    chdir: "{{ dqlite_secrets_path }}"
+    # Without this, --check would not show the step.
+    removes: /
+  environment: {DQLITE_CERT: "", DQLITE_KEY: ""}
+  loop: "{{ (['backup'] + dqlite_application_names) | dqlite_expiring(dqlite_secrets_path) }}"
 
 # After an interrupted run, each node has either its present files or the operator's.
 - name: Record the versions that the nodes may have from now on
@@ -196,4 +249,4 @@
     dest: "{{ dqlite_client_env_path }}"
     mode: "0600"
   vars:
-    dqlite_variables: "{{ dqlite_operator }}"
+    dqlite_variables: "{{ dqlite_operator | dict2items | selectattr('value') | items2dict }}"

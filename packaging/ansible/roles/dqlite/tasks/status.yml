@@ -33,4 +33,4 @@
         msg: >-
           The run stops here, because dqlite status reports:
           {{ dqlite_status.problems | default([dqlite_status.error | default('')]) | join(' ') }}
-      when: dqlite_status_command.rc != 0 and not ansible_check_mode
+      when: dqlite_status_command.rc != 0 and not ansible_check_mode and not dqlite_has_only_late_backups

@@ -8,6 +8,13 @@
     dqlite_unknown: "{{ hostvars[inventory_hostname] | select('match', 'dqlite_') | difference(dqlite_settings) }}"
   when: dqlite_unknown | length > 0
 
+- name: Refuse values that would not mean what they say
+  ansible.builtin.fail:
+    msg: "{{ dqlite_mistakes | join(' ') }} Nothing was changed."
+  vars:
+    dqlite_mistakes: "{{ dqlite_applications | dqlite_find_mistakes(dqlite_backup, dqlite_node_settings) }}"
+  when: dqlite_mistakes | length > 0
+
 - name: Check the inventory
   run_once: true
   block:
@@ -16,15 +23,21 @@
         msg: Leave out --limit. The role must see all machines to know whether a step is safe.
       when: ansible_play_hosts_all | length != groups.dqlite | length
 
+    - name: Refuse a name that does not suit a file
+      ansible.builtin.fail:
+        msg: dqlite_cluster_name must have only lower-case letters, digits and hyphens, and must not be "client".
+      when: dqlite_cluster_name is not string or dqlite_cluster_name is not match('(?!client$)([a-z][a-z0-9-]*)?$')
+
     - name: Check the backup's settings
       ansible.builtin.assert:
         that:
           - dqlite_backup.place is match('/|s3://.')
-          - dqlite_backup.secret_access_key | default('none given') | length > 0
+          - dqlite_backup.place is not match('/+(var/+)?tmp(/|$)')
+          - dqlite_backup.secret_access_key | default('none given') | string | length > 0
           - "'AWS_SECRET_ACCESS_KEY' not in dqlite_backup.settings | default({})"
         fail_msg: >-
-          The backup's place must be an absolute path or s3://BUCKET/PREFIX. Credentials belong into
-          access_key_id and secret_access_key, which must not be empty.
+          The backup's place must be s3://BUCKET/PREFIX, or an absolute path outside /tmp and /var/tmp, where the
+          system deletes old files. Credentials belong into access_key_id and secret_access_key, which must not be empty.
         quiet: true
 
     - name: Check the applications' settings
@@ -40,7 +53,7 @@
           - "{{ 'another name' if (dqlite_application_names + ['dqlite', 'cluster', 'backup']).count(dqlite_name) > 1 else '' }}"
           - "{{ 'a file that no other application has' if dqlite_file_users | length > 1 else '' }}"
           - "{{ '' if dqlite_app.file is abs and dqlite_app.directory is abs else 'absolute paths in file and directory' }}"
-          - "{{ 'lists in machines and processes' if dqlite_app.machines is string or dqlite_app.processes is string else '' }}"
+          - "{{ 'a machine' if dqlite_app.machines | length == 0 else '' }}"
           - "{{ 'a process' if dqlite_app.processes | length == 0 else '' }}"
           - "{{ 'machines of the inventory, not %s' | format(dqlite_strangers | join(', ')) if dqlite_strangers else '' }}"
       when: dqlite_needs | reject('eq', '') | list | length > 0
@@ -65,7 +78,7 @@
         {% set found = [] -%}
         {% for each in dqlite_apps if inventory_hostname in each.machines -%}
         {% set _ = found.append({'name': each.name, 'user': each.user, 'file': each.file,
-                                 'old_units': each.old_units | default([])}) -%}
+                                 'old_units': each.old_units}) -%}
         {% endfor -%}
         {{ found }}
   register: dqlite_survey
@@ -92,8 +105,8 @@
     dqlite_machine: "{{ dqlite_found | combine(dqlite_wanted) }}"
   vars:
     dqlite_found: >-
-      {{ {'has_data': false, 'runs_node': false, 'secrets': {}, 'instances': {}} if dqlite_survey is unreachable
-         else dqlite_survey.stdout_lines | select('match', '[{]') | first | from_json }}
+      {{ {'has_data': false, 'runs_node': false, 'secrets': {}, 'instances': {}}
+         if dqlite_survey is unreachable else dqlite_survey.stdout_lines | select('match', '[{]') | first | from_json }}
     dqlite_wanted:
       name: "{{ inventory_hostname }}"
       address: "{{ ('[%s]:%s' if ':' in dqlite_address else '%s:%s') | format(dqlite_address, dqlite_port) }}"
@@ -125,13 +138,17 @@
         msg: The backup's machine {{ dqlite_backup.machine }} is removed, or is not in the inventory. Choose another.
       when: dqlite_backup.machine not in dqlite_staying
 
-    - name: Refuse an application without a machine
+    # Otherwise an application could lose its standby, and with it the alert for a missing standby.
+    - name: Refuse an application on a removed machine
       ansible.builtin.fail:
-        msg: The application {{ dqlite_name }} needs a machine that is not removed.
+        msg: >-
+          The application {{ dqlite_name }} has the removed machine
+          {{ dqlite_app.machines | difference(dqlite_staying) | join(', ') }} in machines, so nothing was changed. Put
+          its successor there. If you only delete it and one machine is left, the application has no standby.
       loop: "{{ dqlite_application_names }}"
       loop_control:
         loop_var: dqlite_name
-      when: dqlite_app.machines | intersect(dqlite_staying) | length == 0
+      when: dqlite_app.machines | difference(dqlite_staying) | length > 0
 
     - name: Refuse to stop an application that the inventory has lost
       ansible.builtin.fail:
