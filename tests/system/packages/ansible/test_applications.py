@@ -262,6 +262,6 @@ def check_slips_and_upkeep(site):
 
 
 def test_a_move_that_fails_is_undone_and_slips_stop_the_run(small_site, programs, yaml):
-    small_site.desk.write(".ansible.cfg", "[defaults]\nstrategy = free\n", "admin")
+    small_site.configure("strategy = free")
     check_moves_are_undone(small_site, yaml)
     check_slips_and_upkeep(small_site)

@@ -81,6 +81,14 @@ class Site:
         self.desk.write(
             ".ssh/config", "StrictHostKeyChecking no\nLogLevel ERROR\nConnectTimeout 5\n", "admin"
         )
+        # By default, Ansible spends much processor time on polling for the results of its tasks.
+        self.configure("[defaults]\ninternal_poll_interval = 0.02")
+        self.desk.write("password", "secret", "admin")
+        self.configure("vault_password_file = ~/password")
+
+    def configure(self, line: str) -> None:
+        """Adds a line to the operator's ansible.cfg."""
+        self.operator(f"echo '{line}' >> .ansible.cfg")
 
     def __getitem__(self, name: str) -> Container:
         return self.machines[name]
@@ -106,8 +114,6 @@ class Site:
 
     def encrypt(self, text: str) -> dict[str, str]:
         """Returns the value for an inventory that has the text in Ansible Vault."""
-        self.desk.write("password", "secret", "admin")
-        self.operator("printf '[defaults]\\nvault_password_file = ~/password\\n' > .ansible.cfg")
         self.desk.write("text", text, "admin")
         return {"__ansible_vault": self.operator("ansible-vault encrypt --output=- text 2> /dev/null")}
 
