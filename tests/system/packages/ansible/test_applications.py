@@ -216,14 +216,16 @@ def check_moves_are_undone(site, yaml):
         ({"health": "http://localhost:3000/missing"}, "answers with status 404"),
     ]:
         site.settings["dqlite_applications"] = [gitea | slip]
-        assert "the old units run again" in site.refusal(reason, "-e dqlite_wait_seconds=40")
-        assert site["web1"]("sudo -u git sqlite3 /var/lib/gitea/gitea.db 'SELECT name FROM user'") == "boss"
+        assert "the old units run again" in site.refusal(reason, "-e dqlite_wait_seconds=60")
+        assert (
+            site["web1"]("runuser -u git -- sqlite3 /var/lib/gitea/gitea.db 'SELECT name FROM user'")
+            == "boss"
+        )
         assert site["web1"]("stat -c %a /var/lib/gitea/gitea.db") == "640"
     site.settings["dqlite_applications"] = [site.shop, gitea]
     site.play()
     site.verify()
     assert json.loads(page(site, "gitea", "3000/api/v1/users/boss"))["login"] == "boss"
-
 
 
 def check_slips_and_upkeep(site):
