@@ -20,8 +20,19 @@ RECOVERY = (
     (ROOT / "docs/guide/restore.md").read_text().partition("\n## Recover from the loss of all nodes\n")[2]
 )
 (RESTORE,) = re.findall(r"dqlite restore --all .*", RECOVERY.partition("\n## ")[0])
+RECOVER = " ".join(re.findall(r"`(-e dqlite_new_cluster[^`]*)`", RECOVERY)[0].split())
 # The last part of each address.
-NUMBERS = {"db1": 1, "db2": 2, "db3": 3, "db4": 4, "web1": 11, "web2": 12, "web3": 13, "desk": 100}
+NUMBERS = {
+    "db1": 1,
+    "db2": 2,
+    "db3": 3,
+    "db4": 4,
+    "web1": 11,
+    "web2": 12,
+    "web3": 13,
+    "stage1": 21,
+    "desk": 100,
+}
 FILE = "/srv/shop/db.sqlite3"
 APPLICATION = "dqlite-app-shop"
 OLD_UNIT = """
@@ -70,6 +81,14 @@ class Site:
         self.desk.write(
             ".ssh/config", "StrictHostKeyChecking no\nLogLevel ERROR\nConnectTimeout 5\n", "admin"
         )
+        # By default, Ansible spends much processor time on polling for the results of its tasks.
+        self.configure("[defaults]\ninternal_poll_interval = 0.02")
+        self.desk.write("password", "secret", "admin")
+        self.configure("vault_password_file = ~/password")
+
+    def configure(self, line: str) -> None:
+        """Adds a line to the operator's ansible.cfg."""
+        self.operator(f"echo '{line}' >> .ansible.cfg")
 
     def __getitem__(self, name: str) -> Container:
         return self.machines[name]
@@ -92,6 +111,11 @@ class Site:
 
     def operator(self, script: str) -> str:
         return self.desk(script, "admin")
+
+    def encrypt(self, text: str) -> dict[str, str]:
+        """Returns the value for an inventory that has the text in Ansible Vault."""
+        self.desk.write("text", text, "admin")
+        return {"__ansible_vault": self.operator("ansible-vault encrypt --output=- text 2> /dev/null")}
 
     def write_inventory(self) -> None:
         inventory = {"dqlite": {"hosts": self.hosts, "vars": self.settings}}
@@ -135,9 +159,16 @@ class Site:
     def status(self) -> dict:
         return json.loads(self.desk.attempt("dqlite status --json", "admin").stdout)
 
-    def holder(self) -> str:
-        (lock,) = self.status()["locks"]
-        return lock["holder"]["host"]
+    def lock(self, database: str) -> dict:
+        (lock,) = [lock for lock in self.status()["locks"] if lock["database"] == database]
+        return lock
+
+    def holder(self, database: str = "shop") -> str:
+        return self.lock(database)["holder"]["host"]
+
+    def application(self, database: str) -> dict:
+        """Returns what the holder reports about its application, if there is a holder."""
+        return self.lock(database)["application"] or {}
 
     def processes(self) -> dict[str, str]:
         """Returns the main processes of the units of dqlite on all running machines."""
