@@ -121,8 +121,8 @@ fn explain_copy(uri: &Uri, path: &Path, original: &str, effect: &str) -> String 
     }
     format!(
         "{path} is a copy of the link {original}, and no copy of the data: it leads to the same database \
-         {name:?}, so {effect}. To make it a link of its own, run `dqlite link{options} DATABASE {path}`. \
-         For a trial, first create that DATABASE with `dqlite database copy`"
+         {name:?}, so {effect}. To make it a link of its own, run `dqlite link{options} DATABASE {path}`, \
+         and confirm. For a trial, first create that DATABASE with `dqlite database copy {name} DATABASE`"
     )
 }
 

@@ -97,8 +97,8 @@ pub fn is_on_fuse(path: &Path) -> bool {
 /// Returns the two ways to let an application write the local file at `path`.
 pub fn local_file_remedies(path: &Path) -> String {
     format!(
-        "To replicate the file, make it a link with `dqlite link`. If it may be lost at a failover, add \
-         `--local {}` to `dqlite run`",
+        "To replicate the file, make it a link with `dqlite link`, whose option --move keeps its data. If \
+         it may be lost at a failover, add `--local {}` to `dqlite run`",
         path.file_name().unwrap_or_default().display()
     )
 }

@@ -25,6 +25,7 @@ use crate::quoting::{identifier, terminated};
 const INSTRUCTIONS: &str = "\
 -- Each line that begins with CONFLICT makes this script fail. Resolve the conflict, and remove the line.
 -- It concerns the statement directly below it, unless it says otherwise.
+-- If you give a row another key, change every statement that uses the old key, above and below.
 -- Unlike `dqlite undo`, the script does not notice changes that are made after it was printed.
 PRAGMA foreign_keys = OFF;
 BEGIN IMMEDIATE;";

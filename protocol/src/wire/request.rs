@@ -612,10 +612,7 @@ impl Request {
             Request::BackupStored { age_ms, name, location, is_last } => {
                 encode_backup_stored(*age_ms, name, location, *is_last, out);
             }
-            Request::RetireBackup { location } => {
-                out.put_u64_le(RETIRE_BACKUP_FORMAT);
-                out.put_text(location);
-            }
+            Request::RetireBackup { location } => encode_retire_backup(location, out),
             Request::Changes { after, wait_ms, name, extras } => {
                 out.put_u64_le(CHANGES_FORMAT);
                 after.encode(out);
@@ -740,11 +737,19 @@ fn encode_backup_stored(age_ms: u64, name: &[u8], location: &[u8], is_last: bool
     }
 }
 
+fn encode_retire_backup(location: &[u8], out: &mut BytesMut) {
+    out.put_u64_le(RETIRE_BACKUP_FORMAT);
+    out.put_text(location);
+}
+
 fn decode_backup_stored(body: &mut Reader) -> Result<Request, Truncated> {
     let age_ms = body.u64()?;
     let name = body.text()?;
-    let (location, is_last) =
-        if body.remaining() > 0 { (body.text()?, body.u64()? != 0) } else { (Bytes::new(), false) };
+    // As after any request, further bytes that mean nothing are ignored.
+    let (location, is_last) = match (body.text(), body.u64()) {
+        (Ok(location), Ok(is_last)) => (location, is_last != 0),
+        _ => (Bytes::new(), false),
+    };
     Ok(Request::BackupStored { age_ms, name, location, is_last })
 }
 

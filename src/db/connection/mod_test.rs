@@ -123,6 +123,8 @@ async fn a_statement_that_takes_long_to_compile_waits_for_its_place_and_delays_n
     }
     world.exec(&mut one, twice("v0", "w7")).await;
 
+    // A statement waits for a place only for a limited time, which must not pass on a slow machine.
+    tokio::time::pause();
     let turns = &world.resources.turns;
     let mut places = vec![turns.begin_compilation(|| false).await.unwrap()];
     let spare = std::thread::available_parallelism().map_or(1, |count| count.get().max(2) - 1);

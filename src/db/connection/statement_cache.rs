@@ -85,8 +85,8 @@ pub(super) struct Compiled {
     pub statement: SqliteStatement,
     /// The result columns of its last execution as a query.
     pub columns: ResultColumns,
-    /// Set if the statement may go into the cache after its execution. It is boxed because every request moves
-    /// this struct several times.
+    /// Set if the statement may go into the cache after its execution. It is boxed because every request
+    /// moves this struct several times.
     pub ticket: Option<Box<CacheTicket>>,
 }
 

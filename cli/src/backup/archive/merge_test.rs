@@ -538,7 +538,9 @@ fn six_months_of_steady_writes_need_few_objects_and_requests() {
     println!("{objects} objects, {requests} requests");
     assert!(objects < 20_000 && requests < 300);
     for index in [first, first + 1, last / 2, last / 2 + 1, newest_copy - 1, last] {
-        for target in [RestoreTarget::Index(index), RestoreTarget::Time(point(index).time_ms + 1)] {
+        // A time after the end of the backup would be an error.
+        let time_ms = point(last).time_ms.min(point(index).time_ms + 1);
+        for target in [RestoreTarget::Index(index), RestoreTarget::Time(time_ms)] {
             let excerpt = backup.reader().contents_for(target).unwrap();
             assert!(excerpt.files.len() < 3000, "{target:?}");
             assert_eq!(
