@@ -91,9 +91,9 @@ impl Link {
 
 /// Returns whether the link file at `path`, which was written at `original`, is a copy.
 ///
-/// It is no copy if `original` leads to the same file, as through a symbolic link. Nor is it one if its
+/// A link file is no copy if `original` leads to the same file, as through a symbolic link, or if its
 /// directory was moved or mounted elsewhere. A snapshot of a file system has the same inode numbers as a
-/// moved directory, so that exception holds only while no other file is at `original`.
+/// moved directory, so the second exception holds only while no other file is at `original`.
 fn is_copy(path: &Path, original: &str, record: Option<&LinkRecord>) -> bool {
     if original == path.to_string_lossy() {
         return false;

@@ -11,9 +11,9 @@
 //! *announcement* until the file is closed. During that time, if a process that is hidden from the mount
 //! opens the database for writing, the mount attaches the announced token to that connection.
 //!
-//! That fences only the locked database. So `dqlite run` refuses a mount from which it [is
-//! hidden](is_hidden_from), and only the `dqlite run` of release 0.4.0 announces its token. It stays fenced
-//! while the mounts of a cluster are upgraded.
+//! An announcement fences only the locked database. So `dqlite run` refuses a mount from which it [is
+//! hidden](is_hidden_from), and only the `dqlite run` of release 0.4.0 announces its token. The application
+//! of such a holder thus stays fenced while the mounts of a cluster are upgraded.
 //!
 //! # Example
 //!

@@ -8,7 +8,7 @@
 //! * An index is checked with `PRAGMA integrity_check` in the states that the rows come from. A check of the
 //!   result would prove nothing, because SQLite always agrees with itself.
 //!
-//! There is nothing to compare with if a row combines a reverted input with a later one, or if an index is
+//! The history has no such result if a row combines a reverted input with a later one, or if an index is
 //! younger than the mistake. The local SQLite must then have the application's version.
 
 use anyhow::Result;

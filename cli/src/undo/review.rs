@@ -132,7 +132,7 @@ pub struct Review {
     first_index: u64,
     tracker: Option<StepTracker>,
     open_range: Option<OpenRange>,
-    /// What the ranges that have ended have changed.
+    /// The changes of those ranges of commits that have been replayed completely.
     mistake: Option<Mistake>,
     /// The commits of the mistake.
     pub commits: Vec<CommitSummary>,

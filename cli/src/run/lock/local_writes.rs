@@ -45,7 +45,7 @@ pub struct LocalWrites {
     changed: Option<(PathBuf, Instant)>,
 }
 
-/// What is known about a file that was open for writing.
+/// The kind of a file that the application has had open for writing.
 enum LocalFile {
     NoDatabase,
     /// A database in a directory without a link, or one whose writes the extension refuses.

@@ -166,7 +166,7 @@ impl MountWatch {
     /// * The mount is dead, the command line or the environment names a path in the mount, and the
     ///   application has used no mount after [`GRACE`].
     ///
-    /// It is also an error if the application uses a mount that cannot see it. Fails with `None` if the mount
+    /// The wait also fails if the application uses a mount that cannot see it. Fails with `None` if the mount
     /// is not named, and has been unmounted.
     fn await_use(&self, path: &Path, is_only: bool) -> Result<OwnedFd, Option<String>> {
         let is_named = is_named(path, self.named_mount.as_deref());

@@ -196,7 +196,7 @@ impl IndexPlanner<'_> {
     }
 
     /// Returns whether later commits have built or changed the entries of rows whose texts the undo changes.
-    /// That happens if an application fills its index some time after it has changed the table.
+    /// Such commits occur if an application fills its index some time after it has changed the table.
     fn has_indexed_wrong_rows(&self, index: &SchemaObject, is_younger: bool) -> Result<bool> {
         if is_younger {
             return Ok(self.content_tables(index)?.iter().any(|name| self.changed(name).is_some()));

@@ -20,9 +20,9 @@ impl Ledger {
     /// Marks the rows of `table`, which has the given `number`, as strict if the mistake may have given them
     /// their key.
     ///
-    /// That holds for each inserted row if the mistake has also deleted rows. It holds for an updated row
-    /// that has got the values of another row, because `SET id = id - 1` looks like one deletion, one
-    /// insertion, and updates of most columns in all other rows.
+    /// Each inserted row is marked if the mistake has also deleted rows. An updated row is marked if it has
+    /// got the values of another row, because `SET id = id - 1` looks like one deletion, one insertion, and
+    /// updates of most columns in all other rows.
     pub(super) fn mark_moved_rows(&self, number: u32, table: &Table) -> Result<()> {
         let has_new_keys = self.count(number, Action::Insert)? > 0 && self.count(number, Action::Delete)? > 0;
         if has_new_keys {
