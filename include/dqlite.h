@@ -1399,7 +1399,7 @@ extern "C" {
 
 /**
  * A constant string with the version of the C API and the version of this library, for example
- * "1.18.7@rust-0.4.0".
+ * "1.18.7@rust-0.5.0".
  *
  * Since 1.18.3.
  */

@@ -3,7 +3,7 @@
 //! Applications check the version to find out which functions exist, and they expect the version numbers of
 //! [C dqlite] (Canonical's original C implementation), which this library replaces. Our own, much lower
 //! version would make the library look too old. So both symbols report the C dqlite release whose API we
-//! implement. The string also has our own version after an `@`, as in `1.18.7@rust-0.4.0`.
+//! implement. The string also has our own version after an `@`, as in `1.18.7@rust-0.5.0`.
 //!
 //! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
