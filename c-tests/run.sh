@@ -102,7 +102,7 @@ run_quietly() {
     mkdir "$WORK/$1.data"
     with_library 240 env -u LIBDQLITE_TRACE "$WORK/$2" "$WORK/$1.data" "$FIRST" "$SECOND" 2> "$WORK/$1.log" \
         || fail "$1"
-    ! grep -v "^dqlite: this server was started with the id " "$WORK/$1.log" \
+    ! grep -v "^dqlite: this node was started with the id " "$WORK/$1.log" \
         || fail "the library writes to standard error though LIBDQLITE_TRACE is not set"
 }
 

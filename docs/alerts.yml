@@ -11,7 +11,7 @@ groups:
           description: "Start the node. Stop no other one until dqlite status finds no problem."
 
       # A node that leaves service discovery has no series "up" any more. The rule compares numbers, because a
-      # pod returns with another address. If only spares answer, whose lists of servers may be old, it expects
+      # pod returns with another address. If only spares answer, whose lists of nodes may be old, it expects
       # as many nodes as in the last day.
       - alert: DqliteNodeMissing
         expr: |
@@ -25,7 +25,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Prometheus does not find {{ $value }} of the servers of {{ $labels.job }}."
+          summary: "Prometheus does not find {{ $value }} of the nodes of {{ $labels.job }}."
           description: "dqlite status names those that do not answer. If all do, check --metrics and service discovery."
 
       - alert: DqliteClusterDown
@@ -80,8 +80,8 @@ groups:
         expr: max by (job) (dqlite_replicas_differ) == 1
         labels: {severity: critical}
         annotations:
-          summary: "The servers of {{ $labels.job }} have different data."
-          description: "dqlite status names the database and the server, and says what to do."
+          summary: "The nodes of {{ $labels.job }} have different data."
+          description: "dqlite status names the database and the node, and says what to do."
 
       - alert: DqliteFilesDamaged
         expr: dqlite_damaged_files > 0
@@ -111,7 +111,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "One failure domain holds the quorum of {{ $labels.job }}: the loss of that zone would stop it."
+          summary: "One failure domain holds the quorum of {{ $labels.job }}: the loss of that domain would stop it."
           description: "dqlite status names the domain. Spread the voters over at least three failure domains."
 
       - alert: DqliteServerLags
@@ -172,8 +172,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "No checked standby waits for the lock of {{ $labels.database }}."
-          description: "The application would not survive its machine. The log of the standby's dqlite run says why."
+          summary: "No checked instance waits for the lock of {{ $labels.database }}."
+          description: "The application would not survive its machine. The log of the other instance's dqlite run says why."
 
       - alert: DqliteBackupStopped
         expr: dqlite_check_backup_recent == 0

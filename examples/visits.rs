@@ -7,7 +7,7 @@ use signal_hook::iterator::Signals;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
-    let address = arguments.next().ok_or("usage: myapp ADDRESS [SERVER]...")?;
+    let address = arguments.next().ok_or("usage: myapp ADDRESS [NODE]...")?;
     let node = Node::builder(format!("data/{address}"), &address).cluster(arguments).start().await?;
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     let db = node.database("mydb");

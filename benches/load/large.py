@@ -335,7 +335,7 @@ class ClusterTurn(Turn):
         meter.wait(node.was_ready)
         # After the promotion, the command watches the role for some seconds, which must not count.
         assign = [self.program, "assign", *self.servers, node.address, "voter"]
-        meter.run("assign", *assign, until=lambda: "this server: voter" in node.log.read_text())
+        meter.run("assign", *assign, until=lambda: "this node: voter" in node.log.read_text())
         meter.wait(self.has_applied_all, 0.2)
         self.report.add_costs(self.side, names.JOIN, meter)
         if len(self.nodes) < NODES:

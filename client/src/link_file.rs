@@ -252,7 +252,7 @@ impl Uri {
             let (host, absolute) = after.split_at(after.find('/').unwrap_or(after.len()));
             if !matches!(host, "" | "localhost") {
                 return Err(
-                    "servers belong into the parameters: file:NAME?vfs=dqlite&servers=HOST:PORT".into()
+                    "addresses belong into the parameters: file:NAME?vfs=dqlite&servers=HOST:PORT".into()
                 );
             }
             path = absolute;

@@ -110,9 +110,7 @@ pub(super) unsafe fn read_infos_ext(
         // readable.
         let size = unsafe { (&raw const (*element).size).read() };
         if size < INFO_EXT_SIZE || size % 8 != 0 {
-            return Err(CApiError::misuse(format!(
-                "server {position}: {size} is no valid size of its entry"
-            )));
+            return Err(CApiError::misuse(format!("node {position}: {size} is no valid size of its entry")));
         }
         // SAFETY: the element is at least as long as the structure.
         let info = unsafe { &*element };
@@ -120,13 +118,11 @@ pub(super) unsafe fn read_infos_ext(
             // SAFETY: the word is inside the element, whose size is a multiple of 8.
             let value = unsafe { element.cast::<u64>().add(word as usize).read() };
             if value != 0 {
-                return Err(CApiError::misuse(format!(
-                    "server {position}: unknown field with value {value}"
-                )));
+                return Err(CApiError::misuse(format!("node {position}: unknown field with value {value}")));
             }
         }
         let role = WireRole::from_u64(info.dqlite_role).ok_or_else(|| {
-            CApiError::misuse(format!("server {position}: no such role: {}", info.dqlite_role))
+            CApiError::misuse(format!("node {position}: no such role: {}", info.dqlite_role))
         })?;
         let address = std::ptr::with_exposed_provenance(info.address as usize);
         // SAFETY: the address belongs to an element of the array.
@@ -141,8 +137,8 @@ fn checked_count(is_null: bool, count: c_int) -> Result<usize, CApiError> {
     match usize::try_from(count) {
         // For compatibility: C dqlite tries to allocate a negative number of entries, and so returns
         // `DQLITE_NOMEM`.
-        Err(_) => Err(CApiError { code: NOMEM, text: format!("{count} is no number of servers") }),
-        Ok(0) => Err(CApiError::misuse("no servers given")),
+        Err(_) => Err(CApiError { code: NOMEM, text: format!("{count} is no number of nodes") }),
+        Ok(0) => Err(CApiError::misuse("no nodes given")),
         Ok(_) if is_null => Err(CApiError::misuse("infos is NULL")),
         Ok(count) => Ok(count),
     }
@@ -154,7 +150,7 @@ fn checked_count(is_null: bool, count: c_int) -> Result<usize, CApiError> {
 /// `address` must follow the module's contract for strings.
 unsafe fn server(id: u64, address: *const c_char, role: RaftRole) -> Result<ConfiguredServer, CApiError> {
     if id == 0 {
-        return Err(CApiError::misuse("0 is no server id"));
+        return Err(CApiError::misuse("0 is no node id"));
     }
     // SAFETY: guaranteed by the caller.
     let address = unsafe { text(address, "address") }?;
@@ -166,17 +162,17 @@ fn checked(servers: Vec<ConfiguredServer>) -> Result<Configuration, CApiError> {
     for (position, server) in servers.iter().enumerate() {
         for earlier in &servers[..position] {
             if earlier.id == server.id {
-                return Err(CApiError::misuse(format!("two servers have the id {}", server.id.0)));
+                return Err(CApiError::misuse(format!("two nodes have the id {}", server.id.0)));
             }
             if earlier.address == server.address {
-                return Err(CApiError::misuse(format!("two servers have the address {}", server.address)));
+                return Err(CApiError::misuse(format!("two nodes have the address {}", server.address)));
             }
         }
     }
     let configuration = Configuration { servers };
     if configuration.voters().next().is_none() {
         return Err(CApiError::misuse(
-            "without a voter nobody could lead: at least one server must be a voter",
+            "without a voter nobody could lead: at least one node must be a voter",
         ));
     }
     Ok(configuration)

@@ -109,7 +109,7 @@ impl MembershipThreadHandle {
             return Err(ConnectFuncStuck);
         }
         if self.thread.join().is_err() {
-            tracing::error!("internal error: the thread that updates the list of servers has panicked");
+            tracing::error!("internal error: the thread that updates the list of nodes has panicked");
         }
         Ok(())
     }
@@ -129,14 +129,13 @@ impl MembershipThread {
             match runtime() {
                 Ok(runtime) => runtime.block_on(self.run(report, stopped)),
                 Err(error) => report(Err(node::Error::failed(format!(
-                    "cannot create the async runtime of the server: {error}"
+                    "cannot create the async runtime of the node: {error}"
                 )))),
             }
         };
         let thread = std::thread::Builder::new().name("dqlite/server".into()).spawn(run);
-        let thread = thread.map_err(|error| {
-            node::Error::failed(format!("cannot start the thread of the server: {error}"))
-        })?;
+        let thread = thread
+            .map_err(|error| node::Error::failed(format!("cannot start the thread of the node: {error}")))?;
         let running = MembershipThreadHandle { thread, ended, stop };
         joined.wait(Duration::MAX);
         match joined.take_result().unwrap_or_else(|| Err(node::Error::failed("internal error while joining")))
@@ -176,7 +175,7 @@ impl MembershipThread {
             loop {
                 let before = self.observer.status().servers;
                 let is_listed = self.refresh(&client).await.unwrap_or_else(|error| {
-                    tracing::debug!(%error, "cannot update the list of servers");
+                    tracing::debug!(%error, "cannot update the list of nodes");
                     false
                 });
                 // Retry soon if this server still wants to become a voter, or if the cluster may not have
@@ -262,8 +261,8 @@ impl MembershipThread {
         let Server { id, address, .. } = servers.iter().find(|server| server.address == self.own.address)?;
         let all: Vec<&str> = servers.iter().map(|server| server.address.as_str()).collect();
         Some(format!(
-            ": the cluster has server {id} at {address}. If that was this server before its directory was \
-             lost, give it the list of all servers to take its place ('dqlite serve --cluster {0}'), or run \
+            ": the cluster has node {id} at {address}. If that was this node before its directory was \
+             lost, give it the list of all nodes to take its place ('dqlite serve --cluster {0}'), or run \
              'dqlite remove -s {0} {id}' first",
             all.join(",")
         ))
@@ -274,7 +273,7 @@ impl MembershipThread {
     fn store_servers(&mut self, servers: &[Server]) {
         self.hints.set(&servers.iter().map(for_node).collect::<Vec<_>>());
         if let Err(error) = self.files.store_servers(servers) {
-            tracing::warn!(%error, "cannot write the list of servers");
+            tracing::warn!(%error, "cannot write the list of nodes");
         }
     }
 }

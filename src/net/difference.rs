@@ -88,7 +88,7 @@ pub(super) async fn answer_all(
         if !request.is_empty() {
             (answer, answerer) = blocking(move || Ok((answerer.answer(&request)?, answerer))).await?;
         } else if begin.elapsed() > preparation_max {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the other server does not get ready"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the other node does not get ready"));
         }
         write_frame(stream, &answer).await?;
     }
@@ -130,7 +130,7 @@ pub(super) async fn ask_all(
 
 /// Returns the error for a leader that has sent data for which there was no request.
 pub(super) fn unrequested() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the other server has answered before it was asked")
+    io::Error::new(io::ErrorKind::InvalidData, "the other node has answered before it was asked")
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
@@ -138,7 +138,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 }
 
 async fn within_silence(step: impl Future<Output = io::Result<()>>) -> io::Result<()> {
-    let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "the other server has fallen silent");
+    let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "the other node has fallen silent");
     timeout(SILENCE_MAX, step).await.map_err(silent)?
 }
 
@@ -166,7 +166,7 @@ async fn fill(stream: &Stream, mut rest: &mut [u8], heard: &mut impl FnMut()) ->
     while rest.has_remaining_mut() {
         within_silence(stream.readable()).await?;
         match stream.try_read(&mut rest) {
-            Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "closed by the other server")),
+            Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "closed by the other node")),
             Ok(_) => heard(),
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
             Err(error) => return Err(error),

@@ -185,7 +185,7 @@ impl PeersShared {
     /// Reports the server as unreachable when its queue first overflows.
     fn note(&self, to: ServerId, pushed: Pushed) {
         if pushed == Pushed::FirstDropped {
-            debug!(%to, "the queue of messages to a server is full");
+            debug!(%to, "the queue of messages to a node is full");
             (self.events)(PeerEvent::Unreachable { id: to });
         }
     }
@@ -465,7 +465,7 @@ impl PeerTask {
                 }
                 Err(error) => (false, error),
             };
-            debug!(to = %self.to, address = self.address, %error, "no connection to a server");
+            debug!(to = %self.to, address = self.address, %error, "no connection to a node");
             *self.problem.lock() = Some(format!("no connection to {}: {error}", self.address));
             if self.outbox.clear() || connected {
                 (self.shared.events)(PeerEvent::Unreachable { id: self.to });

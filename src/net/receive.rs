@@ -44,10 +44,10 @@ const SNAPSHOT_SILENCE_MS: u64 = 10_000;
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveEnd {
     /// The other server closed the connection after a complete message.
-    #[error("closed by the other server")]
+    #[error("closed by the other node")]
     Closed,
     /// The other server closed the connection in the middle of a message.
-    #[error("closed by the other server in the middle of a message")]
+    #[error("closed by the other node in the middle of a message")]
     ClosedInMessage,
     /// Reading from the connection failed.
     #[error(transparent)]
@@ -231,7 +231,7 @@ async fn receive_snapshot(
                 Ok(Ok(0)) => return Err(ReceiveEnd::ClosedInMessage),
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(error.into()),
-                Err(_) => return Err(not_stored(io::Error::other("the other server has stopped sending"))),
+                Err(_) => return Err(not_stored(io::Error::other("the other node has stopped sending"))),
             }
         }
         left -= piece.len() as u64;

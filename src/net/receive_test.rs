@@ -205,7 +205,7 @@ async fn a_server_that_stops_in_the_middle_of_a_snapshot_is_not_waited_for() {
     let memory = Memory::default();
     let taken = memory.taken.clone();
     let (_, ended) = receive_into(&ours, &[], Arc::new(memory)).await;
-    assert!(ended.to_string().ends_with("the other server has stopped sending"), "{ended}");
+    assert!(ended.to_string().ends_with("the other node has stopped sending"), "{ended}");
     assert!(!taken.load(Ordering::SeqCst));
 }
 

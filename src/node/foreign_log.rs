@@ -39,8 +39,8 @@ pub async fn await_cluster(
     };
     match tokio::task::spawn_blocking(move || log.set_aside()).await.unwrap_or_else(|e| Err(e.into())) {
         Ok(folder) => records.journal.alert(format!(
-            "a cluster has added this server, so the data of its previous cluster, which did not list this \
-             server as a member, is kept in {}",
+            "a cluster has added this node, so the data of its previous cluster, which did not list this \
+             node as a member, is kept in {}",
             folder.display()
         )),
         Err(error) => return fence.raise(format!("cannot move the log of another cluster aside: {error}")),

@@ -163,12 +163,12 @@ impl Healing<'_> {
         let refuse = |why| Error::failed(format!("{refusal}. {why} first, or see 'dqlite check {path}'"));
         let Some((leader, servers)) = answers.leader() else {
             return Err(refuse(
-                "No leader was found from which this server could catch up: start the other servers",
+                "No leader was found from which this node could catch up: start the other nodes",
             ));
         };
         if takes_vote && !answers.can_spare() {
             return Err(refuse(
-                "The cluster cannot commit while this server catches up: start more of its voters",
+                "The cluster cannot commit while this node catches up: start more of its voters",
             ));
         }
         let failed = |error| Error::failed(format!("{refusal}; moving the damage aside failed: {error}"));
@@ -176,8 +176,8 @@ impl Healing<'_> {
         let cause = refusal.unloadable().unwrap_or_default();
         self.0.records.damage.note(cause.into(), RepairState::Replaced);
         Ok(format!(
-            "the data directory was damaged: {cause}. The files {} {}, and this server catches up with its \
-             leader, server {} at {}",
+            "the data directory was damaged: {cause}. The files {} {}, and this node catches up with its \
+             leader, node {} at {}",
             if are_deleted { "were deleted, as the disk has no room to keep them in" } else { "are kept in" },
             folder.display(),
             leader.id,

@@ -129,7 +129,7 @@ impl Loading<'_> {
             directory.end_copy_detection();
         } else if directory.detect_copy(node.id, &mut loaded)? {
             let path = directory.path().display();
-            self.records.journal.info(format!("{path} is a copy, so this server catches up before it votes"));
+            self.records.journal.info(format!("{path} is a copy, so this node catches up before it votes"));
         }
         let warning = loaded.is_lossy.then(|| Warning {
             text: dropped_entries_warning(directory.path(), &loaded.notes),

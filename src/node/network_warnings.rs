@@ -36,7 +36,7 @@ pub fn watch(
 ) {
     if is_wildcard(address) {
         records.journal.warn(format!(
-            "the address of this server, {address}, means all interfaces: servers and clients on other \
+            "the address of this node, {address}, means all interfaces: nodes and clients on other \
              machines cannot reach it there"
         ));
     }

@@ -173,7 +173,7 @@ impl NodeThreads {
         let statements = StatementsGuard(resources.clone());
         clients.spawn_task(resources.turns.reserve.clone().watch());
         clients.spawn_task(interrupt_stuck_calls(resources.clone(), records.clone()));
-        records.journal.info(format!("clients and servers can connect to {}", socket.address()));
+        records.journal.info(format!("clients and nodes can connect to {}", socket.address()));
         let gateway = Gateway {
             resources: resources.clone(),
             membership,

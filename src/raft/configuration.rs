@@ -59,10 +59,10 @@ pub enum ConfigurationError {
     #[error("configuration is {0}")]
     Truncated(#[from] Truncated),
     /// The address of this server is not valid UTF-8.
-    #[error("address of server {0} is not UTF-8")]
+    #[error("address of node {0} is not UTF-8")]
     AddressNotText(ServerId),
     /// The role of a server is not one of the numbers 0, 1 and 2.
-    #[error("server {id} has the unknown role {role}")]
+    #[error("node {id} has the unknown role {role}")]
     UnknownRole {
         /// Server that has the unknown role.
         id: ServerId,
@@ -70,10 +70,10 @@ pub enum ConfigurationError {
         role: u8,
     },
     /// Two servers have the same id.
-    #[error("server id {0} occurs twice")]
+    #[error("node id {0} occurs twice")]
     DuplicateId(ServerId),
     /// Two servers have the same address.
-    #[error("server address {0:?} occurs twice")]
+    #[error("node address {0:?} occurs twice")]
     DuplicateAddress(String),
 }
 

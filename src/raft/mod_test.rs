@@ -595,7 +595,7 @@ proptest! {
             // The assertions of the core must hold, too: there must be no panic.
             if raft.step(now, input.clone(), &mut out).is_err() {
                 prop_assert_eq!(&out, &[]);
-                prop_assert_eq!(before, format!("{raft:?}"), "an error changed the server: {:?}", input);
+                prop_assert_eq!(before, format!("{raft:?}"), "an error changed the node: {:?}", input);
             }
             let can_wait = |output: &Output| matches!(output, Output::TakeSnapshot { .. });
             prop_assert!(awaits_disk || out.iter().all(can_wait), "somebody waited for {:?}", out);

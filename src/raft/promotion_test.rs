@@ -72,7 +72,7 @@ fn two_servers_catch_up_together_but_become_voters_one_after_the_other() {
     step(&mut raft, answer(3, 0, 3));
     step(&mut raft, Input::Persisted { seq: Seq(3) });
     step(&mut raft, answer(2, 0, 4));
-    assert_eq!(voters(&raft), 2, "the promotion of server 3 is not committed yet");
+    assert_eq!(voters(&raft), 2, "the promotion of node 3 is not committed yet");
     let outputs = step(&mut raft, answer(3, 0, 4));
     for token in [Token(3), Token(4)] {
         assert!(outputs.contains(&Output::Complete { token, result: Ok(Index(4)) }));

@@ -42,7 +42,7 @@ impl DirectoryInspection {
                 reason: "corrupt",
                 holds: "a part of the damaged end of the log".into(),
                 is_safe_to_delete: false,
-                advice: "unless other servers had these entries, this is their only copy",
+                advice: "unless other nodes had these entries, this is their only copy",
             }),
             _ => None,
         }
@@ -81,7 +81,7 @@ impl DirectoryInspection {
                 self.check_replaced(dir, record).map(|()| "the data directory has all that it needs")
             }
             (Some(AsideReason::Repaired), _) => {
-                Err("unless other servers had these entries, this is their only copy")
+                Err("unless other nodes had these entries, this is their only copy")
             }
             (Some(_), _) => Err("it may be the only copy of that data"),
             (None, _) => Err("it may be the only copy of acknowledged writes, or of another cluster's data"),
@@ -97,7 +97,7 @@ impl DirectoryInspection {
     /// Returns the contents of the data directory, or the reason why the server may still need old files.
     fn sound_contents(&self) -> Result<&DirectoryContents, &'static str> {
         match &self.contents {
-            Ok(contents) if contents.has_amnesia => Err("this server has not caught up with a leader yet"),
+            Ok(contents) if contents.has_amnesia => Err("this node has not caught up with a leader yet"),
             Ok(contents) if !contents.is_lossy() && contents.last_index > Index(0) => Ok(contents),
             _ => Err("the data directory itself is damaged or has no log"),
         }

@@ -96,7 +96,7 @@ fn the_log_of_another_cluster_and_lost_commits_must_be_kept() {
     directory.ignore_foreign_log(ServerId(7), &mut loaded).unwrap().unwrap().set_aside().unwrap();
     drop(directory);
     assert_eq!(verdict(&dir), ("other_cluster", false));
-    assert!(assess(&dir, "removed-1").holds.contains("its servers were 1@s1, 2@s2"));
+    assert!(assess(&dir, "removed-1").holds.contains("its nodes were 1@s1, 2@s2"));
     fs::remove_file(dir.path().join("dropped-3-1").join(REASON_FILE)).unwrap();
     let dropped = assess(&dir, "dropped-3-1");
     assert_eq!((dropped.reason, dropped.is_safe_to_delete), ("lost_commits", false));

@@ -81,7 +81,7 @@ impl ForeignLog {
         let names = [ID_FILE.into()].into_iter().chain(log).chain(snapshots);
         let servers =
             self.configuration.servers.iter().map(|server| format!("{}@{}", server.id, server.address));
-        let detail = format!("its servers were {}", servers.collect::<Vec<_>>().join(", "));
+        let detail = format!("its nodes were {}", servers.collect::<Vec<_>>().join(", "));
         let folder = set_aside(&*self.fs, &self.path, None, AsideReason::ForeignLog, &detail)?;
         for name in names.chain(metadata::NAMES.map(String::from)) {
             match folder.move_file(&name) {

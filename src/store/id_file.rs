@@ -89,8 +89,8 @@ impl IdFile {
         };
         decode(&text).map(Some).ok_or_else(|| {
             format!(
-                "{} is damaged. Copy that file from another server of the cluster. If there is no other \
-                 server, remove it: the cluster then gets a new id",
+                "{} is damaged. Copy that file from another node of the cluster. If there is no other \
+                 node, remove it: the cluster then gets a new id",
                 path.display()
             )
         })

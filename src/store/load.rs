@@ -89,7 +89,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The advice in error messages about damage that the loader must not repair by itself, because this
 /// directory may be the last copy of the data.
-pub(super) const REJOIN: &str = "if other servers have a leader, start this one with auto-recovery, and it \
+pub(super) const REJOIN: &str = "if other nodes have a leader, start this one with auto-recovery, and it \
     catches up; if not, keep the directory and see 'dqlite check DIR'";
 
 /// The advice in error messages about a file that is left over from an older copy of the directory.
@@ -624,7 +624,7 @@ impl DirectoryLoader<'_> {
             attempt.losses.has_lost_voters = true;
             attempt
                 .notes
-                .push("the damaged part names other voters: this server waits for their leader".into());
+                .push("the damaged part names other voters: this node waits for their leader".into());
         }
         // An open segment gets its indexes from the files before it. So rename the last segment first;
         // otherwise a crash could leave an open segment that seems to continue an earlier part of the log.
@@ -730,8 +730,8 @@ impl DirectoryLoader<'_> {
         };
         let Some(configuration) = configuration else {
             return Err(LoadDamage::fatal(&damage.text).advise(&format!(
-                ". The damaged part may have added other servers, so this one must not lead alone. If it \
-                 has always been the only server, run 'dqlite repair {}'",
+                ". The damaged part may have added other nodes, so this one must not lead alone. If it \
+                 has always been the only node, run 'dqlite repair {}'",
                 self.path.display()
             )));
         };
@@ -785,7 +785,7 @@ impl DirectoryLoader<'_> {
         attempt.tidy(listing);
         if recovery != AutoRecovery::Off && id_file::is_damaged(self.fs, self.path) {
             attempt.note_damage(format!(
-                "moved {ID_FILE} away, which is damaged: the server takes the id of its leader, or a new one"
+                "moved {ID_FILE} away, which is damaged: the node takes the id of its leader, or a new one"
             ));
             attempt.repairs.push(StartupRepair::MoveAway(ID_FILE.into()));
         }

@@ -172,7 +172,7 @@ impl LossDetector<'_> {
         }
         if !committed.is_sole_voter && attempt.voters().len() <= 1 && !attempt.losses.has_lost_voters {
             attempt.losses.has_lost_voters = true;
-            attempt.notes.push("there were other voters: this server waits for their leader".into());
+            attempt.notes.push("there were other voters: this node waits for their leader".into());
         }
         if attempt.losses.has_lost_entries {
             return Ok(());

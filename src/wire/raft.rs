@@ -220,7 +220,7 @@ impl MessageType {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
     /// The message type is unknown.
-    #[error("message type {0} is unknown: the other server may have a newer release")]
+    #[error("message type {0} is unknown: the other node may have a newer release")]
     UnknownType(u64),
     /// The header has a size that this message type cannot have.
     #[error("header of {kind:?} announces {size} bytes")]

@@ -155,7 +155,7 @@ async fn encrypted_nodes_form_a_cluster_that_refuses_everybody_else() {
     let second = all[1].builder().tls().join([all[0].address]).start().await.unwrap();
     database_of(&second, "app").execute("CREATE TABLE t (n INTEGER)", params![]).await.unwrap();
     let plain = all[0].client().timeout(Duration::from_secs(3)).build();
-    assert_error(plain.leader().await, "the server encrypts its connections");
+    assert_error(plain.leader().await, "the node encrypts its connections");
     // Otherwise a host that vanishes would keep its locks. A connection has no timer until it is accepted.
     wait_until("keepalive on all connections", || is_watched(all[0].address));
     let dialer = Dialer::tls(all[1].directory.path()).unwrap();

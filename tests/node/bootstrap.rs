@@ -139,7 +139,7 @@ async fn encrypted_servers_bootstrap_their_cluster_and_one_without_the_certifica
         |one: &TestNode| one.listing(&all).tls_files(tls_file("cluster.crt"), tls_file("cluster.key"));
     let first = launch(encrypted(&all[0]));
     wait_until("the first one listens", || listens(&all[0]));
-    waits_because(all[1].listing(&all), "the server encrypts its connections").await;
+    waits_because(all[1].listing(&all), "the node encrypts its connections").await;
     let second = encrypted(&all[1]).start().await.unwrap();
     write(&second).await;
     assert_eq!(rows(&first.await.unwrap().unwrap()).await, 1);
@@ -299,7 +299,7 @@ async fn servers_of_the_c_api_that_join_with_a_list_get_a_copy() {
     let client = all.client().build();
     let deadline = std::time::Instant::now() + max_wait();
     while client.servers().await.unwrap().iter().any(|server| server.role != Role::Voter) {
-        assert!(std::time::Instant::now() < deadline, "the servers that have joined remain spares");
+        assert!(std::time::Instant::now() < deadline, "the nodes that have joined remain spares");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

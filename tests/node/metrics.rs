@@ -139,7 +139,7 @@ fn a_node_is_healthy_while_it_works_and_ready_once_it_knows_a_leader() {
         assert_eq!(ask(address, "GET /healthz"), (200, "ok\n".into()));
     }
     assert_eq!(ask(leading, "GET /readyz?verbose"), (200, "ok\n".into()));
-    assert_eq!(ask(alone, "GET /readyz"), (503, "this server knows no leader\n".into()));
+    assert_eq!(ask(alone, "GET /readyz"), (503, "this node knows no leader\n".into()));
     assert_eq!(ask(alone, "HEAD /readyz"), (503, String::new()));
     assert_eq!(ask(leading, "GET /").0, 404);
     assert_eq!(ask(leading, "POST /metrics").0, 405);
@@ -164,7 +164,7 @@ fn a_node_is_not_ready_while_it_lacks_many_entries() {
         stamp: Stamp(0),
     };
     let heartbeat = encode(Message::AppendEntries(heartbeat)).head;
-    wait_for_text(&["this server lacks 5000 entries\n"], || {
+    wait_for_text(&["this node lacks 5000 entries\n"], || {
         leader.stream.write_all(&heartbeat).unwrap();
         let (status, text) = ask(address, "GET /readyz");
         assert_eq!(status, 503, "{text}");

@@ -112,7 +112,7 @@ fn programs_that_promote_servers_at_the_same_time_all_succeed() {
     }
     for (id, client) in &mut clients {
         let answer = client.receive();
-        assert!(matches!(answer, Ok(Response::Empty)), "the promotion of server {id}: {answer:?}");
+        assert!(matches!(answer, Ok(Response::Empty)), "the promotion of node {id}: {answer:?}");
     }
     assert_eq!(roles(&cluster), [VOTER; 3]);
 }
@@ -138,7 +138,7 @@ fn a_stand_by_gives_its_role_to_a_spare() {
     // Nobody is left who has less.
     cluster[1].raw().stop().unwrap();
     wait_until("its role", || cluster[2].connect().roles().unwrap() == [VOTER, SPARE, STANDBY]);
-    refused(cluster[2].raw().handover(), "no other server is online and has a lower role");
+    refused(cluster[2].raw().handover(), "no other node is online and has a lower role");
     assert_eq!(roles(&cluster), [VOTER, SPARE, STANDBY]);
 }
 
@@ -147,11 +147,11 @@ fn a_leader_without_a_successor_for_its_role_gives_up_leadership_and_says_what_i
     let cluster = Cluster::of(3);
     cluster.allow_elections();
     let old = cluster.leader_index();
-    refused(cluster[old].raw().handover(), "leadership was given up, but this server keeps its role");
+    refused(cluster[old].raw().handover(), "leadership was given up, but this node keeps its role");
     assert_ne!(cluster.leader_index(), old);
     assert_eq!(roles(&cluster), [VOTER, VOTER, VOTER]);
     let follower = (0..3).find(|position| ![old, cluster.leader_index()].contains(position)).unwrap();
-    refused(cluster[follower].raw().handover(), "no other server is online and has a lower role");
+    refused(cluster[follower].raw().handover(), "no other node is online and has a lower role");
     assert_eq!(roles(&cluster), [VOTER, VOTER, VOTER]);
 }
 
@@ -160,7 +160,7 @@ fn a_handover_says_why_it_fails_on_a_node_that_is_alone_or_not_running_or_in_no_
     let mut alone = TestNode::new(1);
     assert_eq!(alone.create().handover().unwrap_err().kind, ErrorKind::Misuse);
     alone.start();
-    refused(alone.raw().handover(), "it is the only server of its cluster");
+    refused(alone.raw().handover(), "it is the only node of its cluster");
     alone.open("test.db").exec("CREATE TABLE t (n INTEGER)").unwrap();
     alone.raw().stop().unwrap();
     assert_eq!(alone.raw().handover().unwrap_err().kind, ErrorKind::Misuse);
@@ -208,7 +208,7 @@ fn a_stop_ends_a_handover_and_of_two_handovers_one_is_refused() {
 #[test]
 fn a_handover_ends_role_management_until_the_host_asks_for_it_again() {
     let mut cluster = managed().start(&[VOTER]);
-    refused(cluster[0].raw().handover(), "it is the only server of its cluster");
+    refused(cluster[0].raw().handover(), "it is the only node of its cluster");
     cluster.join(2, SPARE);
     // More than two rounds.
     std::thread::sleep(Duration::from_millis(2500));

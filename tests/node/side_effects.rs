@@ -191,9 +191,7 @@ fn a_database_is_deleted_in_the_way_of_juju() {
         client.exec(sql).unwrap();
     }
     drop(client);
-    wait_until("no server has it", || {
-        cluster.iter().all(|node| node.raw().vfs().database("model").is_none())
-    });
+    wait_until("no node has it", || cluster.iter().all(|node| node.raw().vfs().database("model").is_none()));
     cluster.iter_mut().for_each(TestNode::stop);
     cluster[1].recover(&[(cluster[1].id, cluster[1].address)]);
     cluster[1].start();

@@ -130,7 +130,7 @@ fn an_emptied_bootstrap_node_also_stops_if_another_server_has_joined_it() {
     wait_until("it has stopped serving", || cluster[0].has("other-cluster"));
     assert!(!is_written(&cluster[0]));
     let text = cluster[0].raw().stop().unwrap_err().message;
-    assert!(text.contains(&format!("The server at {} has joined this one", joiner.address)), "{text}");
+    assert!(text.contains(&format!("The node at {} has joined this one", joiner.address)), "{text}");
     cluster[0].address = free_address();
     cluster[0].recover(&[(1, cluster[0].address)]);
     cluster[0].start();
@@ -144,7 +144,7 @@ fn another_server_that_is_started_as_a_bootstrap_node_stops_and_is_told_its_id()
 
     cluster[0].start();
     wait_for_rejoining(&cluster[0]);
-    wait_until("server 2 leads", || {
+    wait_until("node 2 leads", || {
         let _ = cluster[2].connect().call(Request::Transfer { id: 2 });
         cluster[0].leader_id() == 2
     });

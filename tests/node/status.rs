@@ -22,7 +22,7 @@ fn a_client_reads_with_sql_what_its_node_knows_about_itself() {
     let led = "SELECT count(*) FROM dqlite_events WHERE text = 'this server leads in term 1'";
     assert_eq!(client.integer(led), 1);
     for part in
-        ["% loaded in % ms: no snapshot, the entries 1 to 1, term 1", "clients and servers can connect to %"]
+        ["% loaded in % ms: no snapshot, the entries 1 to 1, term 1", "clients and nodes can connect to %"]
     {
         let count = format!("SELECT count(*) FROM dqlite_events WHERE text LIKE '{part}'");
         assert_eq!(client.integer(&count), 1, "{part}");
@@ -230,7 +230,7 @@ fn a_stand_by_without_its_voter_says_that_it_must_not_lead() {
     let mut cluster = Cluster::usual().quick_elections().start(&[VOTER, STANDBY]);
     wait_until("the configuration", || cluster[1].connect().table("dqlite_servers").len() == 2);
     cluster[0].stop();
-    cluster[1].wait_for_explanation(&["Server 1", "led in term", "it is no voter. Voters: server 1"]);
+    cluster[1].wait_for_explanation(&["Node 1", "led in term", "it is no voter. Voters: node 1"]);
 }
 
 #[test]

@@ -59,7 +59,7 @@ fn only_a_voter_tells_who_leads() {
         wait_until("the leader is named", || {
             let (id, address) = member.connect().leader().unwrap();
             assert_eq!(id == 0, address.is_empty());
-            assert!(id == 0 || id == expected, "server {} names {id}", member.id);
+            assert!(id == 0 || id == expected, "node {} names {id}", member.id);
             id == expected
         });
     }

@@ -369,7 +369,7 @@ impl DatabaseReport {
             for BaseBackupInfo { moment, size, .. } in &self.copies {
                 if (first.index..=last.index).contains(&moment.index) {
                     rows.push(vec![
-                        "  copy".into(),
+                        "  base".into(),
                         time(moment),
                         String::new(),
                         moment.index.to_string(),

@@ -48,6 +48,7 @@ pub struct MoveArguments {
     #[command(flatten)]
     common: ChangeArguments,
     /// Id or old address of the node whose address has changed
+    #[arg(value_name = "NODE")]
     server: String,
     /// New address of the node, as HOST:PORT
     #[arg(value_parser = address)]
@@ -101,7 +102,7 @@ impl MoveArguments {
         if let Some(SurveyedMember { server: other, .. }) = survey.others(server.id).find(has_address) {
             let command = change.command("move", &format!("--force {} ADDRESS", other.id));
             bail!(
-                "server {} has the address {address}. First remove that server, or move that server to its \
+                "node {} has the address {address}. First remove that node, or move that node to its \
                  own new address or to an unused address: {command}",
                 other.id
             );
@@ -123,7 +124,7 @@ impl MoveArguments {
         })?;
         let new = identity(client, address).await;
         if let Some((other, _)) = new.as_ref().filter(|(other, _)| *other != id) {
-            bail!("the node at {address} is server {other}, not {id}");
+            bail!("the node at {address} is node {other}, not {id}");
         }
         if !belongs(&view, server, survey) {
             bail!(
@@ -156,16 +157,16 @@ impl MoveArguments {
             return Err(match leader {
                 Some(leader) if runs_c_dqlite(&change.limited_client(), &leader.address).await => {
                     anyhow!(
-                        "server {id} was not moved: the leader {} runs C dqlite, which cannot change \
-                         addresses. Let another server lead ({}), or remove the server and add it again",
+                        "node {id} was not moved: the leader {} runs C dqlite, which cannot change \
+                         addresses. Let another node lead ({}), or remove the node and add it again",
                         leader.address,
                         change.command("transfer", "ADDRESS")
                     )
                 }
-                _ => change.failure(&format!("server {id}"), "moved", &error),
+                _ => change.failure(&format!("node {id}"), "moved", &error),
             });
         }
-        change.report_step(format!("Server {id} has the address {address}."));
+        change.report_step(format!("Node {id} has the address {address}."));
         Ok(())
     }
 
@@ -189,7 +190,7 @@ impl MoveArguments {
             let command = change.command("status", "");
             bail!("the cluster has no leader, and no node accepts the address. See: {command}");
         }
-        change.report_step(format!("The nodes at {} accept server {id} at {address}.", accepting.join(", ")));
+        change.report_step(format!("The nodes at {} accept node {id} at {address}.", accepting.join(", ")));
         if change.client.leader().await.is_ok() {
             return self.record(change, server).await;
         }

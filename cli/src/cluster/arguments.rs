@@ -208,7 +208,7 @@ fn read_addresses(path: &Path) -> Result<Vec<String>> {
             _ => addresses.push(address),
         }
     }
-    if addresses.is_empty() { Err(anyhow!("{shown} has no servers")) } else { Ok(addresses) }
+    if addresses.is_empty() { Err(anyhow!("{shown} has no nodes")) } else { Ok(addresses) }
 }
 
 /// Parses the address of a server: `HOST:PORT`, or `@NAME` for an abstract Unix socket. The port is required,
@@ -354,7 +354,7 @@ pub fn find<'a>(servers: &'a [Server], wanted: &str) -> Result<&'a Server> {
         (None, None) => {
             let known = servers.iter().map(|server| format!("{}@{}", server.id, server.address));
             let known = known.collect::<Vec<_>>().join(", ");
-            Err(anyhow!("no server has the id or address {wanted}. The cluster has {known}"))
+            Err(anyhow!("no node has the id or address {wanted}. The cluster has {known}"))
         }
     }
 }
@@ -371,9 +371,9 @@ mod tests {
         let found = |wanted| find(&servers, wanted).map(|server| server.id).map_err(|error| render(&error));
         let refusal = found("10").unwrap_err();
         assert!(refusal.contains("host-16:1"), "{refusal}");
-        assert!(find(&servers[1..], "10").is_err(), "server 10 has left");
+        assert!(find(&servers[1..], "10").is_err(), "node 10 has left");
         assert_eq!(found("host-10:1"), Ok(10));
         assert_eq!([found("a"), found("16"), found("1a")], [Ok(10), Ok(16), Ok(26)]);
-        assert!(found("11").unwrap_err().contains("no server has the id or address 11"));
+        assert!(found("11").unwrap_err().contains("no node has the id or address 11"));
     }
 }

@@ -152,7 +152,7 @@ impl ClusterChange<'_> {
         let survey = survey.inspect_err(|_| self.is_late.set(true))?;
         match survey.split() {
             Some(split) if survey.is_tie() => {
-                Err(anyhow!("{split} Name the servers of only one of them after -s"))
+                Err(anyhow!("{split} Name the nodes of only one of them after -s"))
             }
             _ => Ok(survey),
         }
@@ -389,7 +389,7 @@ pub fn reason(error: &Error) -> String {
 pub fn refuse_wildcard(address: &str) -> Result<()> {
     if is_wildcard(address) {
         bail!(
-            "{address} means all interfaces of a machine, and other servers cannot connect to it. Name the \
+            "{address} means all interfaces of a machine, and other nodes cannot connect to it. Name the \
              address at which they reach the node"
         );
     }
@@ -399,7 +399,7 @@ pub fn refuse_wildcard(address: &str) -> Result<()> {
 /// Returns the member that `wanted` names by its id or its address.
 pub fn member<'a>(survey: &'a ClusterSurvey, wanted: &str) -> Result<&'a SurveyedMember> {
     let id = find(&survey.servers(), wanted)?.id;
-    survey.member(id).with_context(|| format!("no server {id}"))
+    survey.member(id).with_context(|| format!("no node {id}"))
 }
 
 /// Converts the members to the input of the library's rules for role management, which decide which servers

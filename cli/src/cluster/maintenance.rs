@@ -69,6 +69,7 @@ pub struct TransferArguments {
     common: ChangeArguments,
     /// Id or address of the node that should become the leader. The node must be a voter. By default, the
     /// command chooses the voter with the lowest weight among those that are reachable and up to date
+    #[arg(value_name = "NODE")]
     server: Option<String>,
 }
 
@@ -91,6 +92,7 @@ pub struct Drain {
     #[command(flatten)]
     common: ChangeArguments,
     /// Id or address of the node that you want to stop
+    #[arg(value_name = "NODE")]
     server: String,
 }
 
@@ -105,6 +107,7 @@ pub struct Weight {
     #[command(flatten)]
     common: ChangeArguments,
     /// Id or address of the node whose weight you want to change
+    #[arg(value_name = "NODE")]
     server: String,
     /// New weight of the node, as a whole number. Nodes with a lower weight are preferred as voters and as
     /// the leader
@@ -119,6 +122,7 @@ pub struct Describe {
     #[command(flatten)]
     common: ChangeArguments,
     /// Id or address of the node to describe
+    #[arg(value_name = "NODE")]
     server: String,
 }
 
@@ -149,7 +153,7 @@ impl TransferArguments {
         }
         if let Err(reason) = answer {
             bail!(
-                "{address} does not answer, so {} still leads: {reason}. Start it first, or name no server: \
+                "{address} does not answer, so {} still leads: {reason}. Start it first, or name no node: \
                  then any voter that answers takes over",
                 leader.address
             );
@@ -326,7 +330,7 @@ fn too_few(survey: &ClusterSurvey, server: &Server) -> anyhow::Error {
     let (online, _) = voters(survey.others(server.id));
     anyhow!(
         "do not stop {}: the cluster needs {} of its {all} voters, and without this one only {online} would \
-         answer. Start the others or add a server first",
+         answer. Start the others or add a node first",
         server.address,
         all / 2 + 1
     )
@@ -378,7 +382,7 @@ fn report_drain_result(
     if (online, all) == (1, 2) {
         bail!(
             "do not stop {address}: the cluster needs both of its voters, so writes would wait until it is \
-             back. Add a server first"
+             back. Add a node first"
         );
     }
     if online <= all / 2 {
@@ -387,7 +391,7 @@ fn report_drain_result(
     let cause = if was_demoted {
         "the leader manages the roles and gave it back"
     } else {
-        "no other server can take it"
+        "no other node can take it"
     };
     change.report_step(format!(
         "{address} can be stopped. It keeps its vote, because {cause}. Until it is back, the cluster needs \
@@ -458,7 +462,7 @@ impl Describe {
             text("failure domain", view.metadata.failure_domain.to_string()),
             text("weight", view.metadata.weight.to_string()),
             text("its leader", leader.to_owned()),
-            text("its servers", String::new()),
+            text("its nodes", String::new()),
         ];
         for other in &view.servers {
             rows.push(text("", format!("{} {}", other.address, role_name(other.role))));

@@ -70,6 +70,7 @@ pub struct Remove {
     #[command(flatten)]
     common: ChangeArguments,
     /// Id or address of the node to remove
+    #[arg(value_name = "NODE")]
     server: String,
     /// Skip the check that enough of the remaining voters are reachable to form a quorum. Use this option if
     /// those voters are running, but cannot be reached from the machine on which you run the command
@@ -88,6 +89,7 @@ pub struct Assign {
     #[command(flatten)]
     common: ChangeArguments,
     /// Id or address of the node whose role you want to change
+    #[arg(value_name = "NODE")]
     server: String,
     /// New role of the node: voter (stores the databases and votes), stand-by (stores the databases but does
     /// not vote) or spare (does neither)
@@ -152,14 +154,14 @@ impl Add {
         refuse_wildcard(address)?;
         let (survey, leader) = change.survey().await?;
         for SurveyedMember { server, .. } in &survey.members {
-            let known = format!("{} is in the cluster already, as server {}", server.address, server.id);
+            let known = format!("{} is in the cluster already, as node {}", server.address, server.id);
             if server.id == *id && server.address == *address {
                 let command = change.command("assign", &format!("{id} ROLE"));
                 bail!("{known}. To change its role: {command}");
             }
             if server.id == *id || server.address == *address {
                 let command = change.command("remove", &server.id.to_string());
-                bail!("{known}. If that server is gone permanently, remove it first: {command}");
+                bail!("{known}. If that node is gone permanently, remove it first: {command}");
             }
         }
         let (view, _) = ask(&change.client, address).await.reword(|reason| {
@@ -230,7 +232,7 @@ impl Remove {
         let gone = member(&survey, &self.server)?;
         let server = gone.server.clone();
         if survey.members.len() == 1 {
-            bail!("{} is the only server of the cluster. To end the cluster, stop it", server.address);
+            bail!("{} is the only node of the cluster. To end the cluster, stop it", server.address);
         }
         check_without(change, &survey, &server, self.force)?;
         if leader.id == server.id {
@@ -299,7 +301,7 @@ impl Assign {
             bail!(
                 "{} was a {} for a moment, and is a {} now: the leader manages the roles. To get more or \
                  fewer voters or stand-bys, change --voters or --standbys of `dqlite serve`. To influence \
-                 which servers become voters, change their weights: {}",
+                 which nodes become voters, change their weights: {}",
                 server.address,
                 role_name(role),
                 role_name(now.role),
@@ -322,8 +324,8 @@ fn check_without(
     let others = || survey.others(server.id);
     let (online, left) = voters(others());
     if left == 0 {
-        let command = change.command("assign", "SERVER voter");
-        bail!("{} is the only voter. Give another server a vote first: {command}", server.address);
+        let command = change.command("assign", "NODE voter");
+        bail!("{} is the only voter. Give another node a vote first: {command}", server.address);
     }
     if force || server.role != Role::Voter || has_majority(others()) {
         return Ok(());
@@ -379,7 +381,7 @@ async fn reconfigure(change: &ClusterChange<'_>, targets: Targets, consent: &Con
     let steps: Vec<(&Server, Role)> =
         plan.iter().filter_map(|next| Some((&survey.member(next.id.0)?.server, next.role.into()))).collect();
     if steps.is_empty() {
-        change.report_step("All servers have the right roles already.".into());
+        change.report_step("All nodes have the right roles already.".into());
         return Ok(());
     }
     let plan =
@@ -393,7 +395,7 @@ async fn reconfigure(change: &ClusterChange<'_>, targets: Targets, consent: &Con
     if !consent::is_given(consent, "Do this?") {
         bail!("not done yet: {}", plan.join(", "));
     }
-    let left = Leftover::new("Not all servers have their new roles: run reconfigure again".into());
+    let left = Leftover::new("Not all nodes have their new roles: run reconfigure again".into());
     for (server, role) in steps {
         change.assign(server, role, true).await.map_err(|problem| left.after(problem))?;
         change.report_step(format!("{} is a {} now.", server.address, role_name(role)));

@@ -208,9 +208,8 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Clust
     for server in &list {
         let position = answers.iter().position(|(address, _)| *address == server.address);
         let answer = position.map(|position| answers.swap_remove(position).1);
-        let answer = answer.unwrap_or_else(|| {
-            Err(NoAnswer::Failed("too many servers were named to ask all of them".into()))
-        });
+        let answer = answer
+            .unwrap_or_else(|| Err(NoAnswer::Failed("too many nodes were named to ask all of them".into())));
         let foreign = foreign_at(&server.address).cloned();
         members.push(SurveyedMember { server: server.clone(), answer, foreign });
     }

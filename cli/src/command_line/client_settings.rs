@@ -102,7 +102,7 @@ impl ClientSettings {
             }
         }
         if servers.is_empty() {
-            bail!("{shown} names no server: add a line such as {}=10.0.0.1:9001", lists[0]);
+            bail!("{shown} names no node: add a line such as {}=10.0.0.1:9001", lists[0]);
         }
         let tls = match (values.get(CERTIFICATE), values.get(KEY)) {
             (Some(certificate), Some(key)) => Some((resolve(certificate), resolve(key))),

@@ -50,16 +50,12 @@ pub fn write_command(path: &Path, text: &str) -> String {
 /// servers.
 pub fn print_rejoin(directory: &Path, own: Option<&str>, others: &[String]) {
     if others.is_empty() {
-        println!(
-            "  1. No other server is known here, so this may be the only copy of the data: keep it, and"
-        );
-        println!("     go on below. But if there are other servers, start them, and then this one.");
+        println!("  1. No other node is known here, so this may be the only copy of the data: keep it, and");
+        println!("     go on below. But if there are other nodes, start them, and then this one.");
         return;
     }
     let others = shell_quote(&others.join(","));
-    println!(
-        "  1. Start the other servers. Once they have a leader, start this one: it catches up by itself."
-    );
+    println!("  1. Start the other nodes. Once they have a leader, start this one: it catches up by itself.");
     println!(
         "     If it still refuses, remove it from their cluster, which fails without a leader, and rename"
     );

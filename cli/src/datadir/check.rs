@@ -95,7 +95,7 @@ pub fn outcome(found: &DirectoryInspection) -> CommandOutcome {
 fn print(directory: &Path, found: &DirectoryInspection, identity: &DirectoryIdentity) {
     println!("{}", directory.display());
     if let Some((form, own)) = &identity.own {
-        println!("  server    {}@{}, says {}", own.id, printable(&own.address), form.identity_file());
+        println!("  node      {}@{}, says {}", own.id, printable(&own.address), form.identity_file());
     }
     if let Some(record) = &identity.record {
         println!("  cluster   {}, {}", record.lineage.id, record.state());
@@ -106,7 +106,7 @@ fn print(directory: &Path, found: &DirectoryInspection, identity: &DirectoryIden
     match &found.metadata {
         Ok(metadata) if metadata.is_absent() => println!("  term      none yet"),
         Ok(metadata) => {
-            let vote = metadata.voted_for.map_or("no vote".into(), |id| format!("vote for server {id}"));
+            let vote = metadata.voted_for.map_or("no vote".into(), |id| format!("vote for node {id}"));
             println!("  term      {}, {vote}", metadata.term);
         }
         Err(error) => println!("  term      unknown: {}", reason(error)),
@@ -166,9 +166,9 @@ fn print_contents(contents: &DirectoryContents) {
         println!("  log       indexes {first_index} to {last_index}, the last in term {last_term}");
     }
     match &contents.configuration {
-        None => println!("  servers   none known"),
+        None => println!("  nodes     none known"),
         Some((index, configuration)) => {
-            println!("  servers   as of index {index}");
+            println!("  nodes     as of index {index}");
             print_servers(configuration);
         }
     }
@@ -190,18 +190,18 @@ fn print_verdict(directory: &Path, found: &DirectoryInspection, identity: &Direc
             if found.files.iter().any(|file| file.kind == FileKind::SetAside) {
                 println!(
                     "But an earlier start has renamed damaged files to corrupt-...: acknowledged writes\n\
-                     may be missing. Keep these files, and compare the data with another server or a backup."
+                     may be missing. Keep these files, and compare the data with another node or a backup."
                 );
             }
         }
         Ok(DirectoryContents { sole_voter_refusal: Some(error), last_index, configuration, .. }) => {
-            println!("DAMAGED. A start would refuse, unless other servers have a leader: {}", reason(error));
+            println!("DAMAGED. A start would refuse, unless other nodes have a leader: {}", reason(error));
             println!("A program that uses the C API would start, with the log up to index {last_index}.");
             print_repair(directory, identity, configuration.as_ref().map(|(_, servers)| servers));
         }
         Ok(contents) => print_loss(directory, contents, identity),
         Err(error) => {
-            println!("DAMAGED. A start would refuse, unless other servers have a leader: {}", reason(error));
+            println!("DAMAGED. A start would refuse, unless other nodes have a leader: {}", reason(error));
             print_repair(directory, identity, None);
         }
     }
@@ -215,7 +215,7 @@ fn print_loss(directory: &Path, contents: &DirectoryContents, identity: &Directo
             println!("DAMAGED: {note}.");
         }
         println!(
-            "A start keeps the whole log, up to index {}. If there are other voters, the server gives no\n\
+            "A start keeps the whole log, up to index {}. If there are other voters, the node gives no\n\
              vote until its leader has brought it up to date. So you can just start the node, unless\n\
              most of the voters have the same damage.",
             contents.last_index

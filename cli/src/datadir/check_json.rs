@@ -195,13 +195,13 @@ impl LogJson<'_> {
 ///   dqlite would ignore that state.
 pub fn downgrade_obstacle(contents: &DirectoryContents) -> Option<String> {
     let Some(index) = contents.staged_commit else {
-        let text = "this server may have lost entries or votes. C dqlite does not know that, and could vote \
+        let text = "this node may have lost entries or votes. C dqlite does not know that, and could vote \
                     or lead alone. Before going back to it, run the node as a voter or stand-by until it has \
                     caught up";
         return contents.has_amnesia.then(|| text.into());
     };
     let is_in_snapshot = contents.snapshot.as_ref().is_some_and(|(point, _)| point.index >= index);
-    let effect = if is_in_snapshot { "send it to servers that are behind" } else { "apply it" };
+    let effect = if is_in_snapshot { "send it to nodes that are behind" } else { "apply it" };
     Some(format!(
         "entry {index} commits a staged transaction, and C dqlite cannot {effect}. Before going back to it, \
          start the node with staging off (--no-staging), and wait until it says that C dqlite can start this \

@@ -177,7 +177,7 @@ impl DirectoryIdentity {
                 Some(format!("{file} has the address {address}, but the log has {}", server.address))
             }
             None => Some(format!(
-                "{file} has the id {id}, which is not among the servers of the log: the server was removed, \
+                "{file} has the id {id}, which is not among the nodes of the log: the node was removed, \
                  has not joined yet, or the file is wrong"
             )),
         }
@@ -202,7 +202,7 @@ impl DirectoryIdentity {
                 ));
             }
             for Server { id, address, .. } in servers.iter().filter(|server| !is_list && server.id != 0) {
-                println!("  If this is the directory of the server at {}:", printable(address));
+                println!("  If this is the directory of the node at {}:", printable(address));
                 let file = canonical_path(directory).join(form.identity_file());
                 print_command(&write_command(&file, &form.identity_text(*id, address)));
             }

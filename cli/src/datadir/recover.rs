@@ -120,7 +120,7 @@ impl CandidateDirectory {
 
     fn shown(&self) -> String {
         let (highest_term, last_index) = self.rank();
-        let server = self.identity.server().map_or(String::new(), |own| format!(", server {}", own.id));
+        let server = self.identity.server().map_or(String::new(), |own| format!(", node {}", own.id));
         format!("{}: term {highest_term}, last index {last_index}{server}", self.directory.display())
     }
 
@@ -198,7 +198,7 @@ pub fn run(arguments: &RecoverArguments) -> CommandOutcome {
     if !options.json {
         plan.print();
     }
-    if !consent::is_given(options, "Write this list of servers?") {
+    if !consent::is_given(options, "Write this list of nodes?") {
         plan.print_result(options, None);
         return CommandOutcome::Bad;
     }
@@ -243,8 +243,8 @@ fn choose<'a>(
     };
     if let Some(other) = candidates.iter().find(is_foreign) {
         bail!(
-            "{} and {} belong to different clusters: their lists have no server in common. Name only the \
-             directories of one cluster; '{} check DIR' shows the servers of each",
+            "{} and {} belong to different clusters: their lists have no node in common. Name only the \
+             directories of one cluster; '{} check DIR' shows the nodes of each",
             best.directory.display(),
             other.directory.display(),
             crate::output::program_name()
@@ -271,7 +271,7 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
     list.metadata().with_context(in_list)?;
     let listed = read_configuration(list)?.unwrap_or_default();
     if listed.is_empty() {
-        bail!("{} has no servers", list.display());
+        bail!("{} has no nodes", list.display());
     }
     let server = |dqlite::Server { id, address, role }| ConfiguredServer {
         id: ServerId(id),
@@ -290,8 +290,8 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
     let kept = CandidateDirectory { directory: directory.to_owned(), contents, identity };
     server_list::check_addresses(&configuration, kept.configuration()).with_context(in_list)?;
     let question = format!(
-        "This forces the servers of {} into {shown}. Commits that only other directories have are then lost. \
-         Write this list of servers?",
+        "This forces the nodes of {} into {shown}. Commits that only other directories have are then lost. \
+         Write this list of nodes?",
         list.display()
     );
     consent::demand(&Consent { yes: !stdin().is_terminal(), json: false }, &question)?;
@@ -302,12 +302,12 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
         match kept.new_owner(&configuration) {
             Some(new_owner) if new_owner.id.0 == id && new_owner.address == own.address => {}
             Some(new_owner) => eprintln!(
-                "dqlite: {shown} belonged to server {id} at {address}, and now belongs to server {} at {}",
+                "dqlite: {shown} belonged to node {id} at {address}, and now belongs to node {} at {}",
                 new_owner.id, new_owner.address
             ),
             None => eprintln!(
-                "dqlite: {shown} belongs to server {id} at {address}, which is not in the list: only the \
-                 servers of the list can start with copies of it"
+                "dqlite: {shown} belongs to node {id} at {address}, which is not in the list: only the \
+                 nodes of the list can start with copies of it"
             ),
         }
     }
@@ -333,7 +333,7 @@ fn write(kept: &CandidateDirectory, configuration: &Configuration, purpose: Purp
             })
             .reword(|error| {
                 format!(
-                    "{error}. The new list of servers is already in the log. Correct the problem, and run \
+                    "{error}. The new list of nodes is already in the log. Correct the problem, and run \
                      the command again to finish the recovery"
                 )
             })?;
@@ -407,7 +407,7 @@ impl RecoveryPlan<'_> {
             println!("  {note}");
         }
         if let Some((index, old)) = &kept.contents.configuration {
-            println!("Servers until now (log index {index}):");
+            println!("Nodes until now (log index {index}):");
             print_servers(old);
             // Any `enough` voters (half of all voters, rounded up) overlap with every majority, so their logs
             // together contain every committed entry.
@@ -431,7 +431,7 @@ impl RecoveryPlan<'_> {
                 }
             }
         }
-        println!("New list of servers:");
+        println!("New list of nodes:");
         print_servers(&self.configuration);
         match self.purpose {
             Purpose::Successor => {
@@ -479,7 +479,7 @@ impl RecoveryPlan<'_> {
                     |candidate: &CandidateDirectory| candidate.owner(&self.configuration) == Some(server);
                 if server.role == RaftRole::Voter && !self.candidates.iter().any(is_own) {
                     warnings.push(format!(
-                        "no directory of the voter {} at {} was given. If that server is lost, leave it out: \
+                        "no directory of the voter {} at {} was given. If that node is lost, leave it out: \
                          a leader needs more than half of the voters",
                         server.id, server.address
                     ));
@@ -521,7 +521,7 @@ impl RecoveryPlan<'_> {
                 places: recovered.map(|_| self.places()),
             });
         } else if let Some(ForcedEntry { index, term }) = recovered {
-            println!("\nDone: the list of servers is entry {index} of term {term}.");
+            println!("\nDone: the list of nodes is entry {index} of term {term}.");
             restart_steps::print(&self.places(), &self.configuration, !self.kept.identity.forms.is_empty());
         }
     }

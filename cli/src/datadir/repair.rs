@@ -24,7 +24,7 @@ use crate::output::{CommandOutcome, print_json};
 use crate::subcommand::{Properties, Subcommand};
 
 const WARNING: &str = "\
-Repair this directory only if no other server has the data. Start the other servers first, and
+Repair this directory only if no other node has the data. Start the other nodes first, and
 this one catches up by itself. After a repair it could help to elect a leader without all transactions.";
 
 /// Repairs the damaged data directory of a stopped node
@@ -79,7 +79,7 @@ impl RepairArguments {
 
 /// Returns the message that tells the operator whether `plan` loses data, and so whether the repair is safe.
 pub fn consequence(plan: &RepairPlan) -> &'static str {
-    if plan.is_lossy { WARNING } else { "This loses no entry, so it is safe on any server." }
+    if plan.is_lossy { WARNING } else { "This loses no entry, so it is safe on any node." }
 }
 
 impl Subcommand for RepairArguments {

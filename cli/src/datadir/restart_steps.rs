@@ -80,35 +80,35 @@ impl ServerDirectory {
 /// their server. If they do not, the operator must pass the id at the start.
 pub fn print(places: &[ServerDirectory], configuration: &Configuration, has_identity: bool) {
     println!("Now:");
-    println!("  1. Give each server its directory, before any of them starts.");
+    println!("  1. Give each node its directory, before any of them starts.");
     for ServerDirectory { id, address, directory, command, .. } in places {
         let address = printable(address);
         let directory = printable(directory);
         match command {
-            None => println!("     Server {id} at {address} has {directory}, which is ready."),
+            None => println!("     Node {id} at {address} has {directory}, which is ready."),
             Some(command) => {
-                println!("     Server {id} at {address} gets a copy as {directory}:");
+                println!("     Node {id} at {address} gets a copy as {directory}:");
                 print_command(command);
             }
         }
     }
-    println!("  2. If a server expects its directory elsewhere or on another machine: rename the one that");
+    println!("  2. If a node expects its directory elsewhere or on another machine: rename the one that");
     println!("     is there, and put this one in its place. Bring back files of your own from the old one.");
     let what = if has_identity { "the address" } else { "the id and the address" };
     let voters = configuration.voters().count();
     if places.len() == 1 {
-        println!("  3. Start the server with {what} above.");
+        println!("  3. Start the node with {what} above.");
     } else {
-        println!("  3. Start the servers together, each with {what} above.");
+        println!("  3. Start the nodes together, each with {what} above.");
         println!("     There is a leader when {} of the {voters} voters run.", voters / 2 + 1);
     }
     let addresses: Vec<String> = places.iter().map(|place| printable(&place.address)).collect();
-    println!("  4. To bring another server back: rename its directory, and let it join with a new one;");
+    println!("  4. To bring another node back: rename its directory, and let it join with a new one;");
     println!("     dqlite serve needs --join {} (or these in --cluster)", addresses.join(","));
     println!(
         "     Except after --copy, it may instead start with its old directory if 'dqlite add' follows."
     );
     println!("     It then raises an alarm if its old log has writes that the recovery has dropped.");
-    println!("Keep the renamed directories until you have checked the data. Servers that run with them can");
+    println!("Keep the renamed directories until you have checked the data. Nodes that run with them can");
     println!("form a second cluster, unless they notice the recovery or are added.");
 }

@@ -46,15 +46,15 @@ pub fn configuration(servers: Vec<ConfiguredServer>) -> Result<Configuration> {
     let mut configuration = Configuration::default();
     for server in servers {
         if configuration.contains(server.id) {
-            bail!("two servers have the id {}", server.id);
+            bail!("two nodes have the id {}", server.id);
         }
         if configuration.servers.iter().any(|other| spelling(other) == spelling(&server)) {
-            bail!("two servers have the address {}", server.address);
+            bail!("two nodes have the address {}", server.address);
         }
         configuration.servers.push(server);
     }
     if configuration.voters().next().is_none() {
-        bail!("at least one server must be a voter, because only a voter can be the leader");
+        bail!("at least one node must be a voter, because only a voter can be the leader");
     }
     Ok(configuration)
 }
@@ -73,12 +73,12 @@ pub fn check_addresses(new: &Configuration, old: Option<&Configuration>) -> Resu
         let cause = match canonical(address) {
             _ if old.iter().any(|server| server.address == *address) => continue,
             _ if is_wildcard(address) => {
-                "it means all interfaces, so no other machine reaches the server there"
+                "it means all interfaces, so no other machine reaches the node there"
             }
             Err(cause) if !has_own_form || address.contains(char::is_whitespace) => cause,
             _ => continue,
         };
-        bail!("server {id} has the address {address:?}: {cause}. Expected HOST:PORT, as in 10.0.0.1:9001");
+        bail!("node {id} has the address {address:?}: {cause}. Expected HOST:PORT, as in 10.0.0.1:9001");
     }
     Ok(())
 }
@@ -108,6 +108,6 @@ mod tests {
             check(new, new).unwrap();
         }
         check("1@/run/b.socket", "1@/run/a.socket").unwrap();
-        assert!(render(&list(&["1@DB:1", "2@db:1"]).unwrap_err()).contains("two servers have the address"));
+        assert!(render(&list(&["1@DB:1", "2@db:1"]).unwrap_err()).contains("two nodes have the address"));
     }
 }

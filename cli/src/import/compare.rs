@@ -213,9 +213,7 @@ pub async fn properties(reader: &mut Transaction, source: &SourceFile) -> Result
     for SchemaObject { name, .. } in
         source.objects.iter().filter(|object| object.is_internal() && !is_copied(object))
     {
-        notes.push(format!(
-            "The table {name} is not carried over: ANALYZE computes it, if the servers use it"
-        ));
+        notes.push(format!("The table {name} is not carried over: ANALYZE computes it, if the nodes use it"));
     }
     for SourceTable { name, .. } in source.tables.iter().filter(|table| table.columns.len() >= COLUMNS_MAX) {
         notes.push(format!(

@@ -34,7 +34,7 @@ use crate::quoting::identifier;
 /// Explanation and advice for errors that arise because the leader does not let this client write to
 /// `sqlite_master`.
 pub const NEEDS_WRITABLE_SCHEMA: &str = "the leader does not let this client use PRAGMA writable_schema. \
-                                         Update the servers, or use a certificate with the right admin";
+                                         Update the nodes, or use a certificate with the right admin";
 
 /// How virtual tables are copied.
 #[derive(Clone, Copy, PartialEq, Eq)]

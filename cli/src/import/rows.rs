@@ -164,7 +164,7 @@ pub async fn rows_per_statement(
     let last: Option<i64> = one(reader, "SELECT ?256", &values).await?;
     let parameters = if last == Some(256) { MANY_PARAMETERS } else { PARAMETERS };
     if columns > parameters {
-        let text = "has more columns than the leader accepts: update the servers to dqlite 1.12 or later";
+        let text = "has more columns than the leader accepts: update the nodes to dqlite 1.12 or later";
         return Err(SqlWorkError::Other(anyhow!("{table} {text}")));
     }
     Ok(parameters / columns)

@@ -365,7 +365,7 @@ fn has_data_to_move(path: &Path, uri: &Uri) -> Result<bool> {
     let is_same = |old: Uri| old.name == uri.name && old.parameter("servers") == uri.parameter("servers");
     if is_link(&start) && !Uri::from_link(&start).is_ok_and(is_same) {
         bail!(
-            "{shown} is a link to another database or to other servers. Nothing was changed. To move its \
+            "{shown} is a link to another database or to other nodes. Nothing was changed. To move its \
              data, first turn the link file into a SQLite file with --move-back, and then repeat this \
              command"
         );

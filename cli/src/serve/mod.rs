@@ -198,7 +198,7 @@ async fn serve(arguments: &ServeArguments, stops: &mut watch::Receiver<()>) -> R
         never = print_progress(&mut lines, arguments, false) => never,
     };
     notify("STOPPING=1\nSTATUS=Handing leadership and vote over");
-    arguments.print_event("stopping", "Stopping: leadership and vote go to another server, if there is one.");
+    arguments.print_event("stopping", "Stopping: leadership and vote go to another node, if there is one.");
     let stopped = node.stop().await.map_err(anyhow::Error::from);
     match fault {
         // The node has stopped because another cluster counts it as a member. A restart would not help, and
@@ -247,7 +247,7 @@ async fn watch_events(node: &Node, arguments: &ServeArguments) -> Option<String>
             _ => continue,
         }
         let named = leader.as_ref().map_or("no leader".into(), |address| format!("leader {address}"));
-        let status = format!("{named}, this server: {role}");
+        let status = format!("{named}, this node: {role}");
         has_had_leader |= leader.is_some();
         if status != told {
             // Every node starts without a leader, which is no news for people. If that lasts, `readiness`
@@ -270,13 +270,13 @@ async fn watch_membership(node: &Node, arguments: &ServeArguments) -> ! {
     let id = node.id();
     let address = node.address();
     let directory = node.directory().display();
-    let text = format!("Server {id} is ready at {address}. Its directory is {directory}.{remark}");
+    let text = format!("Node {id} is ready at {address}. Its directory is {directory}.{remark}");
     announce(arguments.json, "ready", &text, &Ready { address, id, id_text: id.to_string() });
     notify("READY=1");
     loop {
         sleep(MEMBERSHIP_PERIOD).await;
         if node.leader().is_none() && is_removed(node, arguments).await == Some(true) {
-            arguments.print_event("removed", &format!("This server was removed from its cluster. {REMOVED}"));
+            arguments.print_event("removed", &format!("This node was removed from its cluster. {REMOVED}"));
             notify("STATUS=Removed from its cluster");
             std::future::pending::<()>().await;
         }

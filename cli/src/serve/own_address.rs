@@ -33,7 +33,7 @@ fn choose(cluster: &[String], host_name: &str, is_local: impl Fn(IpAddr) -> bool
     match own[..] {
         [address] => Ok(address.to_owned()),
         [] => Err(anyhow!(
-            "no server of --cluster has the name of this machine, {host_name:?}, or one of its numeric \
+            "no node of --cluster has the name of this machine, {host_name:?}, or one of its numeric \
              addresses. Add it to the list, or give its address with --address"
         )),
         _ => Err(anyhow!("{} are all on this machine: choose one with --address", own.join(" and "))),
@@ -68,7 +68,7 @@ mod tests {
             assert_eq!(chosen(list, host_name).unwrap(), expected);
         }
         for (list, host_name, cause) in [
-            ("db1:1,10.0.0.1:1,@db", "db", "no server"),
+            ("db1:1,10.0.0.1:1,@db", "db", "no node"),
             ("db.east:1,db.west:1", "db", "choose one"),
             ("10.0.0.2:1,10.0.0.2:2", "db", "choose one"),
         ] {

@@ -45,16 +45,16 @@ Statements end with a semicolon. Commands:
   .help                      print this list
   .quit                      end the shell, like .exit and Ctrl-D
 
-  .cluster                   list the servers
+  .cluster                   list the nodes
   .leader                    print the address of the leader
-  .describe ADDRESS          print failure domain and weight of a server
-  .weight ADDRESS NUMBER     change the weight of a server
-  .add ID ADDRESS            add a server to the cluster, as a spare
-  .assign SERVER ROLE        make a server, by id or address, a voter, stand-by or spare
-  .transfer [SERVER]         transfer the leadership
-  .remove SERVER             remove a server from the cluster
+  .describe ADDRESS          print failure domain and weight of a node
+  .weight ADDRESS NUMBER     change the weight of a node
+  .add ID ADDRESS            add a node to the cluster, as a spare
+  .assign NODE ROLE          make a node, by id or address, a voter, stand-by or spare
+  .transfer [NODE]           transfer the leadership
+  .remove NODE               remove a node from the cluster
   .dump ADDRESS DATABASE     copy a database into the working directory, as an SQLite file
-  .reconfigure DIR FILE      write the servers of a cluster.yaml into the directory of a stopped node
+  .reconfigure DIR FILE      write the nodes of a cluster.yaml into the directory of a stopped node
 ";
 
 /// The caller's next step after a dot command: continue with the input, stop reading the input, or first

@@ -35,9 +35,9 @@ impl Shell {
                 self.client.set_weight(address, weight).await?;
             }
             [".add", id, address] => {
-                let id = id.parse().map_err(|_| anyhow!("{id} is not the id of a server, a number"))?;
+                let id = id.parse().map_err(|_| anyhow!("{id} is not the id of a node, a number"))?;
                 if is_wildcard(address) {
-                    let remedy = "give the address at which the other servers reach it";
+                    let remedy = "give the address at which the other nodes reach it";
                     return Err(anyhow!("{address} means all interfaces of a machine: {remedy}").into());
                 }
                 self.client.add(id, address).await?;

@@ -234,7 +234,7 @@ fn wrong_usage_ends_with_2_and_says_why() {
         (&["recover", "--from", "a", "--server", "0@a:1"], "it does not have the form"),
         (&["recover", "--from", "a", "--server", "1@"], "it does not have the form"),
         (&["recover", "--from", "a", "--server", "1@a:1:Standby"], "Standby is not voter, stand-by or spare"),
-        (&["recover", "--from", "a", "--server", "1@a:1", "--server", "1@b:1"], "two servers have the id 1"),
+        (&["recover", "--from", "a", "--server", "1@a:1", "--server", "1@b:1"], "two nodes have the id 1"),
         (&["recover", "--from", "a", "--server", "1@a:1", "--server", "2@a:1"], "have the address a:1"),
         (&["recover", "--from", "a", "--server", "1@a:1:spare"], "must be a voter"),
     ];
@@ -350,7 +350,7 @@ fn check_does_not_take_the_parent_of_a_data_directory_for_an_empty_one() {
 #[test]
 fn check_says_in_words_what_to_do() {
     for (name, code_expected, verdict, advice) in [
-        ("v1_18_6-two-dbs", 0, "Sound. A start takes over everything", "servers   as of index 1"),
+        ("v1_18_6-two-dbs", 0, "Sound. A start takes over everything", "nodes     as of index 1"),
         ("variant-open-last-batch-torn", 1, "DAMAGED. A start would go on without", "just start the node"),
         ("variant-open-middle-batch-corrupt", 1, "DAMAGED. A start would refuse", "3. dqlite repair"),
         ("variant-snap-last-closed-corrupt", 1, "the only voter has lost committed", "3. dqlite repair"),

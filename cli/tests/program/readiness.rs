@@ -79,7 +79,7 @@ fn commits_that_a_leader_lacks_are_kept_with_an_alarm_until_they_are_moved_away(
     sql(&list, "CREATE TABLE t (x); INSERT INTO t VALUES ('kept')");
     let [up_to_date, rolled_back, lagging] = &mut nodes[..] else { unreachable!() };
     let copy = temporary.path().join("copy");
-    wait_until("the row on all servers", || sql(&list, "SELECT max(lag) FROM dqlite_servers") == "0");
+    wait_until("the row on all nodes", || sql(&list, "SELECT max(lag) FROM dqlite_servers") == "0");
     lagging.kill();
     rolled_back.kill();
     crate::copy(&rolled_back.directory, &copy);

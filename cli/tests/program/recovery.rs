@@ -115,7 +115,7 @@ fn a_plain_copy_of_the_recovered_directory_becomes_the_server_of_its_address_onc
     let refusal = Served::new(kept, &[]).start().unwrap_err();
     assert!(nodes.iter().all(|node| refusal.contains(&node.address)), "{refusal}");
     for (node, id) in nodes.iter_mut().zip(&ids) {
-        assert!(node.start().unwrap().contains(&format!("Server {id} is ready")));
+        assert!(node.start().unwrap().contains(&format!("Node {id} is ready")));
     }
     assert_eq!(sql(&nodes[0].address, "SELECT count(*) FROM t"), "1");
 
@@ -123,7 +123,7 @@ fn a_plain_copy_of_the_recovered_directory_becomes_the_server_of_its_address_onc
     nodes.iter_mut().for_each(Served::kill);
     assert_eq!(nodes.each_ref().map(|node| id(&node.directory)), ids);
     nodes[0].address = nodes[1].address.clone();
-    assert!(nodes[0].start().unwrap().contains(&format!("Server {} is ready", ids[0])));
+    assert!(nodes[0].start().unwrap().contains(&format!("Node {} is ready", ids[0])));
 }
 
 #[test]
@@ -259,10 +259,10 @@ fn a_list_with_a_mistake_changes_nothing() {
         assert!(text(&reconfigure()).contains(cause), "{address}");
     }
     for (content, cause) in [
-        ("- ID: 0\n  Address: a:1\n  Role: 0\n", "cluster.yaml:1: no server has the id 0"),
+        ("- ID: 0\n  Address: a:1\n  Role: 0\n", "cluster.yaml:1: no node has the id 0"),
         ("- ID: 1\n  Address: a:1\n  Role: 2\n  Role: 0\n", "cluster.yaml:4: "),
         ("- ID: 1\n  Address: a:1\n  Role: 2\n", "must be a voter"),
-        ("# none\n", "has no servers"),
+        ("# none\n", "has no nodes"),
     ] {
         fs::write(&list, content).unwrap();
         assert_ends(&reconfigure(), 1, cause);
@@ -290,7 +290,7 @@ fn directories_of_two_clusters_are_refused_whichever_has_the_newer_log() {
         "--server=2@10.0.0.2:1",
         "--yes",
     ]);
-    assert_ends(&done, 1, "no server in common");
+    assert_ends(&done, 1, "no node in common");
     assert_eq!([image(ours.path()), image(theirs.path())], before);
 }
 

@@ -43,7 +43,7 @@ fn a_server_with_other_data_than_the_others_is_named_with_the_database_and_the_e
     let mut page = database.capture().pages[1].load();
     PageRef::make_mut(&mut page)[PAGE_SIZE - 1] ^= 1;
     database.append(&[(2, page)]).unwrap();
-    let found = format!("{address} has other data in test.db than 2 other servers, at log entry ");
+    let found = format!("{address} has other data in test.db than 2 other nodes, at log entry ");
     let text = wait_for_text(&[&found], || status(follower));
     assert_eq!((text.matches("  same  ").count(), text.matches("  differs  ").count()), (2, 1), "{text}");
 }
@@ -65,7 +65,7 @@ fn servers_that_restart_or_join_with_a_snapshot_have_the_data_of_the_others() {
     cluster.exec("DELETE FROM t WHERE n > 1");
     cluster.exec("VACUUM");
     cluster.converge();
-    wait_until("the same data on all servers", || {
+    wait_until("the same data on all nodes", || {
         let text = status(&cluster[0]);
         assert!(!text.contains("differs"), "{text}");
         text.matches("  same  ").count() == 3
@@ -100,11 +100,8 @@ fn the_last_of_three_servers_says_whom_it_misses() {
     let mut cluster = Cluster::of(3);
     cluster.stop_all_but(2);
     let silent =
-        ["no leader for", "Server 1 did not answer: no connection to", "Server 2 did not answer", "2 of 3"];
+        ["no leader for", "Node 1 did not answer: no connection to", "Node 2 did not answer", "2 of 3"];
     cluster[2].wait_for_explanation(&silent);
     let text = crate::text(&run(&["status", "-s", &cluster[2].address.to_string(), "--timeout", "2"]));
-    assert!(
-        text.contains("What the servers say:") && text.contains("did not answer: no connection"),
-        "{text}"
-    );
+    assert!(text.contains("What the nodes say:") && text.contains("did not answer: no connection"), "{text}");
 }

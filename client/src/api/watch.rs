@@ -86,7 +86,7 @@ impl Watch {
             _ => ("PRAGMA dqlite_wait".into(), Duration::ZERO),
         };
         let number = waiter.number(&db.pool.router, &sql, wait, deadline).await?;
-        let missing = || RoundTripError::lost(format!("the server has no answer to {sql}"));
+        let missing = || RoundTripError::lost(format!("the node has no answer to {sql}"));
         let number = number.ok_or_else(missing)?;
         let state =
             if waiter.can_wait { WatchedState::Index(number) } else { WatchedState::DataVersion(number) };

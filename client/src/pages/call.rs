@@ -404,7 +404,7 @@ fn is_cut_off(error: &RoundTripError) -> bool {
 fn unsupported(address: &str) -> RoundTripError {
     RoundTripError::Misuse(format!(
         "the leader {address} runs C dqlite, and serves no pages: upgrade it, or transfer the leadership \
-         to a server that is upgraded"
+         to a node that is upgraded"
     ))
 }
 

@@ -53,7 +53,7 @@ pub(super) fn until(deadline: Duration) -> impl FnMut(&GuardedSocket, PollFlags)
     move |socket, events| match socket.wait(events, deadline) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Cause::Timeout),
-        Err(error) => Err(Cause::Connection(format!("cannot wait for a server: {error}"))),
+        Err(error) => Err(Cause::Connection(format!("cannot wait for a node: {error}"))),
     }
 }
 

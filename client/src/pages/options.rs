@@ -150,7 +150,7 @@ impl UriOptions {
             parsed.map_err(|problem| fail(format!("the URI parameter {parameter:?}{shown}: {problem}")))?;
         }
         if options.identity.servers.is_empty() {
-            return Err(fail("the URI names no server: add servers=HOST:PORT,HOST:PORT".into()));
+            return Err(fail("the URI names no node: add servers=HOST:PORT,HOST:PORT".into()));
         }
         if certificate.is_some() != key.is_some() {
             return Err(fail("the URI has only one of cert=FILE and key=FILE: TLS needs both".into()));

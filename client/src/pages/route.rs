@@ -78,7 +78,7 @@ impl ClusterRoute {
                     path.metadata().map_err(|error| format!("{}: {error}", path.display()))?;
                     let servers = YamlStore::new(path).load().map_err(|error| error.to_string())?;
                     if servers.is_empty() {
-                        return Err(format!("{} has no servers", path.display()));
+                        return Err(format!("{} has no nodes", path.display()));
                     }
                     named.extend(servers.into_iter().map(|server| server.address));
                 }

@@ -390,7 +390,7 @@ impl LeaderLocator {
             (None, Some(store)) => {
                 let loaded = spawn_blocking(move || store.load()).await.map_err(std::io::Error::other);
                 let servers = loaded.and_then(|servers| servers).unwrap_or_else(|error| {
-                    let text = "cannot read the list of servers: using the given addresses";
+                    let text = "cannot read the list of nodes: using the given addresses";
                     tracing::warn!(target: LOG_TARGET, %error, "{text}");
                     Vec::new()
                 });
@@ -413,7 +413,7 @@ impl LeaderLocator {
         }
         let Some(store) = self.store.clone() else { return Ok(()) };
         if let Ok(Err(error)) = spawn_blocking(move || store.save(&listing.servers)).await {
-            tracing::warn!(target: LOG_TARGET, %error, "cannot save the list of servers");
+            tracing::warn!(target: LOG_TARGET, %error, "cannot save the list of nodes");
         }
         Ok(())
     }

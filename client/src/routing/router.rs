@@ -205,10 +205,10 @@ impl Router {
             let other = self.followers.best_address(&self.locator, &known, |other| *other != *peer.address);
             let asking = timeout(ANSWER_TIMEOUT, self.locator.ask(&peer.address, &Request::Leader));
             let answer = unless_outrun(&self.locator, other.as_deref(), asking).await;
-            return (!matches!(answer, Some(Ok(Ok(_))))).then_some("the server does not respond");
+            return (!matches!(answer, Some(Ok(Ok(_))))).then_some("the node does not respond");
         }
         let is_replaced = self.locator.has_other_leader(&peer.address).await;
-        is_replaced.then_some("the server does not respond, and the cluster has another leader")
+        is_replaced.then_some("the node does not respond, and the cluster has another leader")
     }
 
     fn note_failure(&self, peer: &ChosenServer, error: &RoundTripError) {

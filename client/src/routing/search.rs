@@ -185,9 +185,7 @@ impl Search {
         let clusters = clusters(&self.claims);
         is_contested.store(clusters.len() > 1, Ordering::Relaxed);
         match self.electorate.rival_of(&clusters, &server) {
-            Some(rival) => {
-                Err(format!("belongs to another cluster than other servers: {}", rival.describe()))
-            }
+            Some(rival) => Err(format!("belongs to another cluster than other nodes: {}", rival.describe())),
             None => Ok(()),
         }
     }
@@ -339,7 +337,7 @@ impl Search {
             LeaderVerdict::NoLeader(other) => {
                 self.problems.splice(..0, other);
                 for claim in self.claims.iter().filter(|claim| claim.leader.is_none()) {
-                    let alone = if claim.servers.is_empty() { " and no other server" } else { "" };
+                    let alone = if claim.servers.is_empty() { " and no other node" } else { "" };
                     self.problems.push(format!("{} knows no leader{alone}", claim.address));
                 }
                 // Servers that answer and know no leader show that there is none to refuse the client.
@@ -496,7 +494,7 @@ pub(crate) async fn table_of(
 pub(crate) fn table_request(table: &str) -> Result<Request, RoundTripError> {
     match STATUS_TABLES.iter().position(|name| *name == table) {
         Some(number) => Ok(Request::Cluster { format: STATUS_FORMAT + number as u64 }),
-        None => Err(RoundTripError::Misuse(format!("there is no table {table} about a server"))),
+        None => Err(RoundTripError::Misuse(format!("there is no table {table} about a node"))),
     }
 }
 

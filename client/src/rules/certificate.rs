@@ -13,21 +13,21 @@ use crate::values::cannot_connect;
 use crate::wire::rights::GIVES_NO_RIGHTS;
 
 /// Separates the certificate errors in a message from the errors with other causes.
-const OTHER_PROBLEMS: &str = ". Other servers: ";
+const OTHER_PROBLEMS: &str = ". Other nodes: ";
 
 /// Splits an error text of the form "ADDRESS: TEXT" into the address and the cause. Returns `None` unless the
 /// cause is a certificate.
 fn refusal_in(problem: &str) -> Option<(&str, String)> {
     let (address, text) = problem.split_once(": ").filter(|(address, _)| !address.contains(' '))?;
     let text = text.trim_start_matches(&cannot_connect(address));
-    let text = text.trim_start_matches("the connection to the server failed: ");
+    let text = text.trim_start_matches("the connection to the node failed: ");
     // Match only the whole word, because a host name may contain "certificate".
     if !text.split([' ', ',', ':']).any(|word| word == "certificate") {
         return None;
     }
     let cause = match text.split_once(' ') {
-        Some(("it", rest)) => format!("the server {rest}"),
-        Some(("its", rest)) => format!("the server's {rest}"),
+        Some(("it", rest)) => format!("the node {rest}"),
+        Some(("its", rest)) => format!("the node's {rest}"),
         _ => text.into(),
     };
     Some((address, cause))
@@ -82,17 +82,17 @@ mod tests {
     fn each_cause_comes_once_and_before_other_problems() {
         let problems = [
             "certificates.lan:1: cannot look up certificates.lan",
-            "b:1: the connection to the server failed: it refuses the certificate",
+            "b:1: the connection to the node failed: it refuses the certificate",
             "a:1: cannot connect to a:1: it refuses the certificate",
             "c:1: its certificate has expired",
         ]
         .map(String::from);
         let text = |problems| cause_among(problems).map(|text| Cause::NoLeader(text).to_string());
-        let causes = "the server refuses the certificate (at a:1, b:1); the server's certificate has expired \
+        let causes = "the node refuses the certificate (at a:1, b:1); the node's certificate has expired \
                       (at c:1)";
         assert_eq!(text(&problems[..1]), None);
         assert_eq!(text(&problems[1..]).unwrap(), causes);
-        assert_eq!(text(&problems).unwrap(), format!("{causes}. Other servers: {}", problems[0]));
+        assert_eq!(text(&problems).unwrap(), format!("{causes}. Other nodes: {}", problems[0]));
         assert!(is_sole_cause(causes) && !is_sole_cause(&text(&problems).unwrap()));
     }
 }

@@ -32,9 +32,9 @@ pub(crate) fn reported_outcome(answer: Result<Response, RoundTripError>) -> Opti
         Err(error) if error.says(failure::NOT_PERMITTED) => {
             Err("the certificate of this client does not permit it to ask: it needs the right read-write")
         }
-        Err(RoundTripError::NotSent(Cause::TwoClusters(_))) => Err("the servers belong to two clusters"),
+        Err(RoundTripError::NotSent(Cause::TwoClusters(_))) => Err("the nodes belong to two clusters"),
         Err(RoundTripError::NotSent(Cause::OtherCluster(_))) => {
-            Err("the servers belong to another cluster by now")
+            Err("the nodes belong to another cluster by now")
         }
         Err(_) => return None,
     })

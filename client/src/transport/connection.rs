@@ -163,13 +163,13 @@ pub(crate) fn rows_in(response: Response) -> Result<ReceivedRows, RoundTripError
 }
 
 fn invalid(error: impl std::fmt::Display) -> RoundTripError {
-    RoundTripError::lost(format!("the response of the server is invalid: {error}"))
+    RoundTripError::lost(format!("the response of the node is invalid: {error}"))
 }
 
 fn lost(error: &io::Error) -> RoundTripError {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof => RoundTripError::lost("the server closed the connection"),
-        _ => RoundTripError::lost(format!("the connection to the server failed: {error}")),
+        io::ErrorKind::UnexpectedEof => RoundTripError::lost("the node closed the connection"),
+        _ => RoundTripError::lost(format!("the connection to the node failed: {error}")),
     }
 }
 
@@ -618,7 +618,7 @@ impl ServerConnection {
         if size > REQUEST_SIZE_MAX {
             // Replace the buffer, which would otherwise keep the memory of the oversized request.
             self.out = BytesMut::from(&self.out[..start]);
-            let text = format!("the request has {size} bytes, and servers accept at most {REQUEST_SIZE_MAX}");
+            let text = format!("the request has {size} bytes, and nodes accept at most {REQUEST_SIZE_MAX}");
             return Err(RoundTripError::Misuse(text));
         }
         let header = self.out[start..].first_chunk().map(|header| FrameHeader::decode(*header));

@@ -116,7 +116,7 @@ pub enum Cause {
     /// The client's servers belong to two different clusters, and neither cluster has more of them than the
     /// other. The text describes both clusters.
     #[error(
-        "the servers belong to two clusters, and neither has more of them: {0}. Name the servers of only one"
+        "the nodes belong to two clusters, and neither has more of them: {0}. Name the nodes of only one"
     )]
     TwoClusters(String),
     /// All of the client's servers now belong to a different cluster than the one that the client first
@@ -315,7 +315,7 @@ impl RoundTripError {
     pub(crate) fn unexpected(response: &Response) -> RoundTripError {
         let name = format!("{response:?}");
         let name = name.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
-        RoundTripError::lost(format!("the server sent an unexpected response ({name})"))
+        RoundTripError::lost(format!("the node sent an unexpected response ({name})"))
     }
 
     /// Returns the error for a connection that has failed after the request was sent.

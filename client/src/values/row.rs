@@ -90,7 +90,7 @@ impl RowBatch {
                     None => return Ok(None),
                 },
                 Err(error) => {
-                    return Err(RoundTripError::lost(format!("a row of the server is invalid: {error}")));
+                    return Err(RoundTripError::lost(format!("a row of the node is invalid: {error}")));
                 }
             }
         }

@@ -134,7 +134,7 @@ failures! {
         its statement: try again; the table dqlite_connections shows the client";
     /// A writer has timed out waiting for earlier transactions to be committed.
     LOCKED_BY_BACKLOG = BUSY, "database is locked: the write has waited for the backlog of earlier commits: \
-        try again; if this lasts, check disks and network of the servers";
+        try again; if this lasts, check disks and network of the nodes";
     /// A writer has timed out waiting for the node, in disk mode, to move pages from memory to its scratch
     /// file.
     LOCKED_BY_DISK = BUSY, "database is locked: the write has waited for the disk of the node to take the \
@@ -168,7 +168,7 @@ failures! {
         can hold: divide it";
     /// A transaction needs several log entries, but some follower cannot apply such transactions.
     TOO_LARGE_FOR_OLD_SERVER = FULL, "database or disk is full: a transaction can change at most 520 MB \
-        while a server runs C dqlite: upgrade all servers, or divide it";
+        while a node runs C dqlite: upgrade all nodes, or divide it";
     /// A transaction would leave the machine too little free memory.
     TOO_LARGE_FOR_MEMORY = FULL, "database or disk is full: a transaction can take at most four fifths of \
         the free memory of the leader: provide more memory, use disk mode, or divide the transaction";

@@ -19,7 +19,7 @@ pub const SIZE: usize = 8;
 /// First byte of a TLS alert, which a server with TLS sends to a client that does not use TLS.
 pub const TLS_ALERT: u8 = 0x15;
 /// Error message for a client that has received [`TLS_ALERT`].
-pub const NEEDS_TLS: &str = "the server encrypts its connections: a certificate of the cluster is needed";
+pub const NEEDS_TLS: &str = "the node encrypts its connections: a certificate of the cluster is needed";
 
 const CURRENT: u64 = 1;
 const LEGACY: u64 = 0x8610_4dd7_6043_3fe5;

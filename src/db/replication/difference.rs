@@ -119,7 +119,7 @@ pub type DifferenceKey = [u8; KEY_LEN];
 #[derive(Debug, thiserror::Error)]
 pub enum DifferenceError {
     /// The other server has sent a message that violates the format.
-    #[error("the other server has sent {0}")]
+    #[error("the other node has sent {0}")]
     Malformed(&'static str),
     /// The follower's running hash differs from the leader's, so the assembled snapshot would be wrong.
     #[error("the result differs from the databases of the leader")]

@@ -44,7 +44,7 @@ pub enum FsmError {
     },
     /// Pieces are missing at a staged commit, because C dqlite has taken a snapshot between them.
     #[error(
-        "database {database:?} lacks a part of a large transaction: move the data directory of this server \
+        "database {database:?} lacks a part of a large transaction: move the data directory of this node \
          aside, and let it join again"
     )]
     PiecesMissing {

@@ -152,7 +152,7 @@ impl Snapshot {
                     return error;
                 }
                 let database = String::from_utf8_lossy(name);
-                tracing::error!(%database, %error, "the memory of this server is damaged");
+                tracing::error!(%database, %error, "the memory of this node is damaged");
                 io::Error::other(format!("in database {database:?}, {error}. {RESTART}"))
             })?;
         }

@@ -78,7 +78,7 @@ impl AppFiles {
         if !recovered.is_empty() && own.as_ref().is_none_or(|own| own.address != address) {
             let addresses: Vec<&str> = recovered.iter().map(|server| &*server.address).collect();
             return Err(NodeError::Setting(format!(
-                "this directory was recovered for the servers at {}, and the node was started with \
+                "this directory was recovered for the nodes at {}, and the node was started with \
                  {address}: start it with one of these addresses, or run 'dqlite recover' again with another \
                  list",
                 addresses.join(", ")
@@ -95,7 +95,7 @@ impl AppFiles {
             if known.is_some() || has_log && self.path(INFO).exists() {
                 let directory = self.directory.display();
                 return Err(NodeError::Directory(format!(
-                    "{directory} has no info.yaml or an empty one, so the id of this server is lost: \
+                    "{directory} has no info.yaml or an empty one, so the id of this node is lost: \
                      'dqlite check {directory}' says how to write the file again"
                 )));
             }
@@ -209,7 +209,7 @@ fn check_address(address: &str) -> Result<(), NodeError> {
     }
     if is_wildcard(address) {
         return Err(NodeError::Setting(format!(
-            "{address} means all interfaces, so other servers and clients cannot reach the node there: give \
+            "{address} means all interfaces, so other nodes and clients cannot reach the node there: give \
              it an address or a name of this machine. To listen on all interfaces, also use `listen_on`"
         )));
     }

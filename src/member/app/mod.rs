@@ -271,7 +271,7 @@ impl RunningAppNode {
         if !servers.is_empty()
             && let Err(error) = self.servers.replace(&servers)
         {
-            tracing::warn!(%error, "cannot write the list of servers");
+            tracing::warn!(%error, "cannot write the list of nodes");
         }
         self.node.stop()?;
         contact.map_err(|_| NodeError::Node("the connect function has not returned".into()))

@@ -106,7 +106,7 @@ impl From<start::MemberStartError> for NodeError {
 
 fn has_own_cluster(other: &str, setting: &str) -> NodeError {
     NodeError::Setting(format!(
-        "this server has created a cluster of its own at an earlier start, and cannot join that of {other}. \
+        "this node has created a cluster of its own at an earlier start, and cannot join that of {other}. \
          Its directory has the only copy of its data. To join, rename the directory and keep it, and start \
          with a new one; to serve its data, start it without `{setting}`"
     ))

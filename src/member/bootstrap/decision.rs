@@ -93,7 +93,7 @@ impl BootstrapInputs<'_> {
     pub fn decide(&self) -> BootstrapStep {
         if self.is_address_taken() {
             return BootstrapStep::Wait(format!(
-                "another server answers at {}, which is the address of this one: each server needs an \
+                "another node answers at {}, which is the address of this one: each node needs an \
                  address of its own",
                 self.own.address
             ));
@@ -181,7 +181,7 @@ impl BootstrapInputs<'_> {
             return self.join_as(id, leader, servers);
         };
         BootstrapStep::Wait(format!(
-            "the cluster has server {id} at this address, but that server runs at {address}. This one joins \
+            "the cluster has node {id} at this address, but that node runs at {address}. This one joins \
              when the leader has recorded the move"
         ))
     }
@@ -216,7 +216,7 @@ impl BootstrapInputs<'_> {
             let running: Vec<&str> = self.clusters().map(|(address, ..)| address.as_str()).collect();
             let running = running.join(",");
             return BootstrapStep::Wait(format!(
-                "the cluster exists, but has no leader. Start its other servers; 'dqlite status -s \
+                "the cluster exists, but has no leader. Start its other nodes; 'dqlite status -s \
                  {running}' says what is missing"
             ));
         };
@@ -224,14 +224,14 @@ impl BootstrapInputs<'_> {
             // The cluster has this server under another spelling of its address. Joining as a new server
             // would leave that entry behind, as a voter that never votes.
             return BootstrapStep::Wait(format!(
-                "the cluster knows this server as {0}, not as {1}: start it with the address {0}, or remove \
-                 that server from the cluster first",
+                "the cluster knows this node as {0}, not as {1}: start it with the address {0}, or remove \
+                 that node from the cluster first",
                 former.address, self.own.address
             ));
         }
         match self.clusters().find(|(at, theirs, _)| !self.are_related((leader, servers), (at, theirs))) {
             Some((other, ..)) => BootstrapStep::Wait(format!(
-                "{leader} and {other} belong to two clusters: stop the server that is in the wrong one"
+                "{leader} and {other} belong to two clusters: stop the node that is in the wrong one"
             )),
             None => {
                 let id = self.earlier_id.unwrap_or_else(|| generate_node_id(self.own.address.as_bytes()));
@@ -244,7 +244,7 @@ impl BootstrapInputs<'_> {
     fn founders(&self) -> Result<Vec<&WaitingServer>, String> {
         if self.has_log {
             let text = "its directory has entries of a cluster that it has begun to join, so it will not \
-                        bootstrap a new cluster. Start the servers of that cluster";
+                        bootstrap a new cluster. Start the nodes of that cluster";
             return Err(text.into());
         }
         let mut others = Vec::new();
@@ -257,20 +257,20 @@ impl BootstrapInputs<'_> {
                 // leader sends nothing to spares. So it does not count as waiting.
                 Some(SurveyReply::Runs { .. }) => missing.push(format!(
                     "{address} runs and waits to be added to a cluster (to bootstrap a new cluster, start \
-                     that node with an empty data directory and the same list of servers)"
+                     that node with an empty data directory and the same list of nodes)"
                 )),
                 Some(SurveyReply::None(why)) => missing.push(format!("{address} does not answer ({why})")),
                 None => missing.push(format!("{address} does not answer")),
             }
         }
         if !missing.is_empty() {
-            let rule = "a cluster is founded only when every listed server answers that it has none";
+            let rule = "a cluster is founded only when every listed node answers that it has none";
             return Err(format!("{}; {rule}", missing.join(", ")));
         }
         let count = self.plan(&others).len();
         if count < self.servers_min {
             return Err(format!(
-                "the list has a name that may stand for more servers, and {count} of {} answer so far. Start \
+                "the list has a name that may stand for more nodes, and {count} of {} answer so far. Start \
                  the others, or set a lower number of voters",
                 self.servers_min
             ));
@@ -291,7 +291,7 @@ impl BootstrapInputs<'_> {
         match (others.iter().find(|other| other.plan != plan), self.id_in(&plan)) {
             (Some(other), _) => BootstrapStep::Wait(difference(other, &plan)),
             (None, id) => BootstrapStep::Bootstrap(ClusterPlacement {
-                id: id.expect("the plan has this server"),
+                id: id.expect("the plan has this node"),
                 servers: plan,
                 record: None,
             }),
@@ -329,7 +329,7 @@ fn needs_permission(plan: &[Server]) -> BootstrapStep {
     let addresses: Vec<&str> = plan.iter().map(|server| server.address.as_str()).collect();
     let empty = match plan {
         [_] => "its data directory is empty",
-        _ => "the data directories of all servers are empty",
+        _ => "the data directories of all nodes are empty",
     };
     BootstrapStep::Wait(format!(
         "{empty}. If there has been data before, check that the volumes are mounted. To create a new \
@@ -372,11 +372,11 @@ pub fn describe(plan: &[Server]) -> String {
 fn difference(other: &WaitingServer, plan: &[Server]) -> String {
     match other.plan.as_slice() {
         [] => format!(
-            "{} does not reach all servers of its list yet, or waits for 'dqlite init'; its log says which",
+            "{} does not reach all nodes of its list yet, or waits for 'dqlite init'; its log says which",
             other.address
         ),
         theirs => format!(
-            "the lists differ: {} would found {}, and this server {}. Give all the same list and the same \
+            "the lists differ: {} would found {}, and this node {}. Give all the same list and the same \
              number of voters",
             other.address,
             describe(theirs),

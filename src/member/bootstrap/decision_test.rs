@@ -73,7 +73,7 @@ fn an_empty_server_takes_no_id_that_answers_elsewhere_and_learns_the_id_of_its_c
             Some(Box::new(NodeIdentity::at_rest(own, Configuration::default(), Some(record.clone()))));
         step(&waiting("a", &[]), &[("b", leader)])
     };
-    assert_waits(step_beside(1), "that server runs at b");
+    assert_waits(step_beside(1), "that node runs at b");
     let BootstrapStep::Join(place) = step_beside(2) else { panic!("it does not join") };
     assert_eq!((place.id, place.record), (1, Some(record)));
 }
@@ -167,12 +167,9 @@ fn a_server_does_not_join_a_bootstrap_node_that_has_lost_its_cluster() {
 #[test]
 fn a_server_does_not_take_the_place_of_one_that_runs() {
     let cluster = runs(&[(7, "a"), (8, "b")], Some("b"));
-    assert_waits(
-        step(&waiting("a", &[]), &[("a", cluster.clone()), ("b", cluster)]),
-        "another server answers",
-    );
+    assert_waits(step(&waiting("a", &[]), &[("a", cluster.clone()), ("b", cluster)]), "another node answers");
     let double = SurveyReply::Waits(WaitingServer { nonce: 1, ..waiting("a", &[]) });
-    assert_waits(step(&waiting("a", &[]), &[("b", double)]), "another server answers");
+    assert_waits(step(&waiting("a", &[]), &[("b", double)]), "another node answers");
 }
 
 #[test]

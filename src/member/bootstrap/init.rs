@@ -102,7 +102,7 @@ pub async fn create_cluster(
                 // A server that misses its permission gets it again in the next round.
                 ask_all(&connect, servers, PERMIT_FORMAT).await;
                 is_created = true;
-                reason = "the servers have not finished the bootstrap; their logs say why".into();
+                reason = "the nodes have not finished the bootstrap; their logs say why".into();
             }
             InitRound::Blocked(why) => {
                 report(&why);
@@ -210,7 +210,7 @@ fn compare(proposals: &BTreeMap<&str, (&String, Proposal)>) -> InitRound {
         return InitRound::Blocked(format!("{address} waits: {}", proposal.reason));
     }
     let Some((first, Proposal { plan, .. })) = plans.next() else {
-        return InitRound::Blocked("no server was named".into());
+        return InitRound::Blocked("no node was named".into());
     };
     if let Some((other, theirs)) = plans.find(|(_, theirs)| theirs.plan != *plan) {
         return InitRound::Blocked(format!(

@@ -96,7 +96,7 @@ use survey::{SurveyReply, expand, survey};
 const PLAN: &str = node::file_table::BOOTSTRAP_PLAN;
 
 /// The words before the reason for a wait, in the log and in the response to a health check.
-const WAITS: &str = "this server waits for its cluster";
+const WAITS: &str = "this node waits for its cluster";
 
 /// Maximum number of its own earlier plans that a waiting server remembers.
 const PLANS_MAX: usize = 16;
@@ -391,7 +391,7 @@ fn health(state: &Mutex<WaitingState>, path: &str) -> HttpResponse {
 pub(super) fn block_on<T: Send, F: Future<Output = Result<T, BootstrapError>>>(
     work: impl FnOnce() -> F + Send,
 ) -> Result<T, BootstrapError> {
-    let failed = |error| BootstrapError::System(format!("cannot start the thread of the server: {error}"));
+    let failed = |error| BootstrapError::System(format!("cannot start the thread of the node: {error}"));
     std::thread::scope(|scope| {
         let run = || {
             let runtime = runtime().map_err(failed)?;

@@ -101,7 +101,7 @@ pub struct WaitingState {
 impl WaitingState {
     /// Returns the state of a server before its first poll.
     pub fn new(own: WaitingServer) -> WaitingState {
-        let proposal = Proposal { reason: "it has not asked the other servers yet".into(), plan: Vec::new() };
+        let proposal = Proposal { reason: "it has not asked the other nodes yet".into(), plan: Vec::new() };
         WaitingState { own, proposal, is_permitted: false, callers: VecDeque::new() }
     }
 

@@ -91,7 +91,7 @@ pub enum ManagedServerError {
     #[error("{0}")]
     Address(String),
     /// The directory contains `node-store` but not `server-info`, so this server's identity is lost.
-    #[error("there is a node-store but no server-info in {}: who this server is was lost", path.display())]
+    #[error("there is a node-store but no server-info in {}: the id of this node is lost", path.display())]
     OwnInfoLost {
         /// The server's data directory.
         path: PathBuf,
@@ -122,9 +122,9 @@ pub enum ManagedServerError {
     /// The server has bootstrapped a cluster of its own earlier, but the listed server at this address
     /// belongs to another cluster.
     #[error(
-        "this server has created a cluster of its own at an earlier start, and cannot join that of {0}. Its \
+        "this node has created a cluster of its own at an earlier start, and cannot join that of {0}. Its \
          directory has the only copy of its data. To join, rename the directory and keep it, and start with \
-         a new one; to serve its data, start it without the list of servers"
+         a new one; to serve its data, start it without the list of nodes"
     )]
     OtherCluster(String),
     /// The server was started with a new address, but the directory may be a clone of a server that still
@@ -481,7 +481,7 @@ fn new_server(settings: &ManagedServerSettings) -> Result<ServerInfo, ManagedSer
     let auto_bootstrap = settings.member.auto_bootstrap;
     if !auto_bootstrap && settings.auto_join.is_empty() && settings.member.cluster.is_empty() {
         return Err(ManagedServerError::Settings(
-            "the first start needs a cluster: call dqlite_server_set_cluster with all its servers, or \
+            "the first start needs a cluster: call dqlite_server_set_cluster with all its nodes, or \
              dqlite_server_set_auto_bootstrap to found one, or dqlite_server_set_auto_join to join one",
         ));
     }

@@ -226,7 +226,7 @@ impl LeftOutTask {
 fn explain(own: &PeerIdentity, member: &PeerIdentity) -> String {
     let recovered = member.address.escape_debug();
     format!(
-        "this server was left out when its cluster was recovered, as server {} at {recovered} has shown. It \
+        "this node was left out when its cluster was recovered, as node {} at {recovered} has shown. It \
          keeps its data, but serves no clients until you add it: 'dqlite add -s {recovered} {} {}'. If the \
          recovery was a mistake, see \"Members that were left out\" in docs/guide/recovery.md",
         member.id,

@@ -286,9 +286,7 @@ impl Membership {
         let theirs = connecting.record?.lineage.id;
         let ours = self.lineage()?.id;
         if self.gate(connecting) == ConnectionVerdict::Refuse {
-            return Some(format!(
-                "it belongs to the cluster {theirs}, and this server to the cluster {ours}"
-            ));
+            return Some(format!("it belongs to the cluster {theirs}, and this node to the cluster {ours}"));
         }
         if theirs != ours {
             self.note_id_news();
@@ -426,8 +424,8 @@ impl Membership {
             Some(own) if own.address == *address => None,
             Some(own) => {
                 let text = format!(
-                    "this server was started with the address {address:?}, but its cluster has it at {:?}: \
-                     it announces the new address to the other servers, unless it is a copy of a server that \
+                    "this node was started with the address {address:?}, but its cluster has it at {:?}: \
+                     it announces the new address to the other nodes, unless it is a copy of a node that \
                      still runs at the old address",
                     own.address
                 );
@@ -438,9 +436,9 @@ impl Membership {
                 let named: Vec<_> = named.map(|s| format!("{} at {:?}", s.id, s.address)).collect();
                 let more = if servers.len() > named.len() { ", ..." } else { "" };
                 let text = format!(
-                    "this server was started with the id {id}, but its directory belongs to a cluster \
-                     without it (servers {}{more}): it cannot serve clients until a cluster adds it; if \
-                     it is one of these servers, start it with the id of that server",
+                    "this node was started with the id {id}, but its directory belongs to a cluster \
+                     without it (nodes {}{more}): it cannot serve clients until a cluster adds it; if \
+                     it is one of these nodes, start it with the id of that node",
                     named.join(", ")
                 );
                 Some(Warning { text, is_urgent: true })
@@ -461,7 +459,7 @@ impl Membership {
             return Ok(());
         }
         let own = self.own.id;
-        Err(format!("a snapshot of another cluster: it has no server {own}, and ours has no server {from}"))
+        Err(format!("a snapshot of another cluster: it has no node {own}, and ours has no node {from}"))
     }
 
     /// Publishes a new configuration, and drops the admissions that it makes obsolete.
@@ -589,7 +587,7 @@ mod tests {
         let Warning { text, is_urgent } = warning(peer(1, "new"), &[1, 2]).unwrap();
         assert!(!is_urgent && text.contains("\"new\"") && text.contains("\"s1\""), "{text}");
         let Warning { text, is_urgent } = warning(peer(7, "s1"), &[1, 2]).unwrap();
-        assert!(is_urgent && text.contains("id 7") && text.contains("servers 1 at \"s1\", 2 at"), "{text}");
+        assert!(is_urgent && text.contains("id 7") && text.contains("nodes 1 at \"s1\", 2 at"), "{text}");
         let Warning { text, .. } = warning(peer(7, "s1"), &(10..100).collect::<Vec<_>>()).unwrap();
         assert!(text.len() < 500 && text.contains(", ..."), "{text}");
     }

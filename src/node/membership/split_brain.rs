@@ -266,9 +266,9 @@ impl SplitBrainCheck {
             return self.record(claim);
         }
         format!(
-            "the address {} is in use: the cluster of {} has its server {} there. Start this server at \
+            "the address {} is in use: the cluster of {} has its node {} there. Start this node at \
              another address, or remove that one from its cluster. To take its place instead, start with a \
-             new directory and the servers of that cluster in the list",
+             new directory and the nodes of that cluster in the list",
             self.own.address,
             claim.claimant.address.escape_debug(),
             claim.id
@@ -283,13 +283,13 @@ impl SplitBrainCheck {
         let addresses = claim.addresses.iter().take(ADDRESSES_NAMED_MAX);
         let addresses: Vec<String> = addresses.map(|address| address.escape_debug().to_string()).collect();
         let mut text = format!(
-            "two clusters: another cluster counts this server as a member, but this server has founded one \
+            "two clusters: another cluster counts this node as a member, but this node has founded one \
              of its own, probably after its directory was lost. It serves no clients. What it has \
              acknowledged since is in {directory} and not in that cluster. To rejoin, rename that directory \
-             and keep it, and start the server with a new one and the id {} ('dqlite serve --cluster {}' \
+             and keep it, and start the node with a new one and the id {} ('dqlite serve --cluster {}' \
              finds the id). To read the old data, give the renamed directory an unused address with 'dqlite \
              recover --copy --from DIR --server {}@ADDRESS', and serve it there. If the other cluster has \
-             added this server by mistake, remove it there, and then the marker file {}",
+             added this node by mistake, remove it there, and then the marker file {}",
             claim.id,
             addresses.join(","),
             self.own.id,
@@ -297,7 +297,7 @@ impl SplitBrainCheck {
         );
         for joined in self.membership.servers().iter().filter(|server| server.id != self.own.id) {
             let address = joined.address.escape_debug();
-            text += &format!(". The server at {address} has joined this one: rename its directory, too");
+            text += &format!(". The node at {address} has joined this one: rename its directory, too");
         }
         write_mark(&self.directory, OTHER_CLUSTER_MARK, &text);
         // Most users of the C API have logging off, and would otherwise learn the reason only when they stop
@@ -332,7 +332,7 @@ async fn ask(
                 // itself, or to another bootstrap node that is alone.
                 return (addresses.len() > 1).then_some(ClusterClaim { id, addresses, claimant, record });
             }
-            Err(error) => tracing::debug!(address, %error, "a server that has connected does not answer"),
+            Err(error) => tracing::debug!(address, %error, "a node that has connected does not answer"),
         }
         sleep(ATTEMPT_DELAY).await;
     }

@@ -503,7 +503,7 @@ impl Driver {
     /// Reports that a server of another cluster was refused. Each refusal goes into the journal only once,
     /// because the server reconnects every second.
     fn report_refusal(&mut self, server: &PeerIdentity, reason: String) {
-        let text = format!("server {} at {} is refused: {reason}", server.id, server.address.escape_debug());
+        let text = format!("node {} at {} is refused: {reason}", server.id, server.address.escape_debug());
         if self.refusals.len() < REFUSALS_MAX && self.refusals.insert(text.clone()) {
             self.ports.watcher.warn(text);
         } else if !self.refusals.contains(&text) {

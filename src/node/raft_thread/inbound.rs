@@ -133,7 +133,7 @@ impl LargeMessages {
         while messages.iter().map(|one| one.size).sum::<u64>() + new.size > INBOUND_LARGE_BYTES_MAX {
             let stranger = messages.iter().position(|one| !is_member(one));
             let oldest = stranger.or((is_member(&new) && !messages.is_empty()).then_some(0));
-            let oldest = oldest.ok_or("messages of other servers take all memory for large ones")?;
+            let oldest = oldest.ok_or("messages of other nodes take all memory for large ones")?;
             messages.remove(oldest).ending.notify_one();
         }
         messages.push(new);
@@ -260,7 +260,7 @@ impl Receivers {
             None
         };
         if let Some(OpenInbound { peer, .. }) = ending.and_then(|number| self.open.remove(&number)) {
-            tracing::debug!(peer = %peer.id, "too many connections, closed the oldest one of this server");
+            tracing::debug!(peer = %peer.id, "too many connections, closed the oldest one of this node");
         }
     }
 
@@ -285,7 +285,7 @@ impl Receivers {
         let silence = Duration::from_millis(UNUSABLE_MESSAGE_REPORT_MS);
         let is_due = self.warned_at.is_none_or(|at| at.elapsed() >= silence);
         if is_due {
-            tracing::warn!(%id, address, why, "a message of another server cannot be used");
+            tracing::warn!(%id, address, why, "a message of another node cannot be used");
             self.warned_at = Some(Instant::now());
         }
         is_due
@@ -360,7 +360,7 @@ async fn receive_all(inbound: Inbound, connection: InboundTask) {
     };
     large.remove(number);
     snapshots.remove(number);
-    tracing::debug!(peer = %peer.id, %ended, "connection of another server ended");
+    tracing::debug!(peer = %peer.id, %ended, "connection of another node ended");
     let is_problem =
         matches!(&ended, ReceiveEnd::NotStored { .. } | ReceiveEnd::Malformed(_) | ReceiveEnd::Refused(_));
     let problem = is_problem.then_some(ended);
@@ -384,7 +384,7 @@ fn check_entry(entry: &Entry) -> Result<(), String> {
 fn check(membership: &Membership, from: &PeerIdentity, message: &Message) -> Result<(), String> {
     if from.id == membership.own_id() {
         return Err(
-            "it has the id of this server: two servers have the same id, or one has the address of the other"
+            "it has the id of this node: two nodes have the same id, or one has the address of the other"
                 .into(),
         );
     }
@@ -490,7 +490,7 @@ mod tests {
         let _open = connect(&mut receivers, 2, &command(b"not a command..."));
         assert_eq!(next(&mut receivers).await, (2, Err(true)));
         let _open = connect(&mut receivers, 1, &timeout_now(3));
-        assert_eq!(next(&mut receivers).await, (1, Err(true)), "the sender has the id of this server");
+        assert_eq!(next(&mut receivers).await, (1, Err(true)), "the sender has the id of this node");
     }
 
     /// Storage whose place is always taken.

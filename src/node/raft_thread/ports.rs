@@ -161,12 +161,12 @@ impl Ports<Applier> for NodePorts {
     fn persist_amnesia(&mut self, has_amnesia: bool, seq: Seq) {
         if has_amnesia {
             tracing::info!(
-                "this server has no reliable record of its earlier votes and log entries, so no votes are \
-                 given until the leader has brought this server up to date (as after the loss of its \
+                "this node has no reliable record of its earlier votes and log entries, so no votes are \
+                 given until the leader has brought this node up to date (as after the loss of its \
                  directory, or when it is new)"
             );
         } else {
-            tracing::info!("this server is up to date and gives votes");
+            tracing::info!("this node is up to date and gives votes");
         }
         self.store.persist_amnesia(has_amnesia, seq);
     }

@@ -101,7 +101,7 @@ impl Driver {
         }
         let kept = folder.map(|folder| format!(". Its old log is kept in {}", folder.display()));
         self.ports.watcher.alert(format!(
-            "this server rejoins its cluster, which has the id {} after a recovery, because server {} at {} \
+            "this node rejoins its cluster, which has the id {} after a recovery, because node {} at {} \
              has added it{}",
             leader.record.lineage.id,
             leader.server.id,

@@ -688,7 +688,7 @@ impl<M: StateMachine> Replica<M> {
                 Ok(())
             }
             Err(error) => {
-                tracing::warn!(%to, %error, "the snapshot for a server that is far behind cannot be read");
+                tracing::warn!(%to, %error, "the snapshot for a node that is far behind cannot be read");
                 self.step(ports, now, Input::SnapshotSent { to, ok: false })?;
                 // If a newer snapshot exists, it may simply have replaced this file. Otherwise the file is
                 // damaged, and a new snapshot is needed.

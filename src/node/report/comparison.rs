@@ -25,7 +25,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Advice for the operator about a server whose data differs from that of a majority.
-const REPLACE: &str = "Remove this server, stop it, rename its directory, and let it join with a new one: it \
+const REPLACE: &str = "Remove this node, stop it, rename its directory, and let it join with a new one: it \
                        then gets the right data";
 
 /// A digest that a database had on one server, with the range of log indexes for which the digest was valid.
@@ -114,7 +114,7 @@ impl Comparison {
         let text = if wrong.len() < digests.len() {
             let others = digests.len() - wrong.len();
             format!(
-                "{} has other data in {database} than {others} other servers, at log entry {index}. \
+                "{} has other data in {database} than {others} other nodes, at log entry {index}. \
                  {REPLACE}.",
                 wrong.join(" and ")
             )
@@ -174,7 +174,7 @@ mod tests {
         assert!(
             found.differences[0]
                 .text
-                .starts_with("s2 has other data in app than 2 other servers, at log entry 90."),
+                .starts_with("s2 has other data in app than 2 other nodes, at log entry 90."),
             "{:?}",
             found.differences
         );

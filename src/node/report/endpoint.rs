@@ -51,9 +51,9 @@ impl HttpEndpoint {
         }
         match (path, progress) {
             ("/healthz", _) if now_ms < seen.1 + STALL_MS_MAX => HttpResponse::line(200, "ok"),
-            ("/healthz", _) => HttpResponse::line(503, "the start of this server makes no progress"),
+            ("/healthz", _) => HttpResponse::line(503, "the start of this node makes no progress"),
             (_, Some(progress)) => HttpResponse::line(503, &NotReady::Loading(progress).to_string()),
-            (_, None) => HttpResponse::line(503, "this server is starting"),
+            (_, None) => HttpResponse::line(503, "this node is starting"),
         }
     }
 }
@@ -72,7 +72,7 @@ mod tests {
             meter.done.fetch_add(1_000_000, Ordering::Relaxed);
             assert_eq!(endpoint.answer_while_starting("/healthz", hour * STALL_MS_MAX).status, 200);
         }
-        let text = "this server is loading: reading its directory, 4.0 MB of 8.0 MB (50 %)";
+        let text = "this node is loading: reading its directory, 4.0 MB of 8.0 MB (50 %)";
         assert_eq!(endpoint.answer("/readyz"), HttpResponse::line(503, text));
         assert_eq!(endpoint.answer_while_starting("/healthz", 5 * STALL_MS_MAX).status, 503);
     }

@@ -16,30 +16,30 @@ use crate::store;
 pub fn note_output(journal: &Journal, output: &Output) {
     match output {
         Output::RoleChanged { state, term, leader } => journal.info(match (state, leader) {
-            (ServerState::Leader, _) => format!("this server leads in term {term}"),
+            (ServerState::Leader, _) => format!("this node leads in term {term}"),
             (_, Some(PeerIdentity { id, address })) => {
-                format!("server {id} at {address} leads in term {term}")
+                format!("node {id} at {address} leads in term {term}")
             }
-            (ServerState::Candidate, None) => format!("this server asks for votes after term {term}"),
+            (ServerState::Candidate, None) => format!("this node asks for votes after term {term}"),
             (ServerState::Follower, None) => format!("no leader is known in term {term}"),
         }),
         Output::HistoriesDiffer { leader, index } => journal.error(format!(
-            "server {leader} leads a cluster that lists this server as a member, but this server has founded \
-             its own cluster and written to it up to entry {index}. If this server had lost its data \
-             directory, stop the server, save what was written since, rename the directory and start it with \
+            "node {leader} leads a cluster that lists this node as a member, but this node has founded \
+             its own cluster and written to it up to entry {index}. If this node had lost its data \
+             directory, stop the node, save what was written since, rename the directory and start it with \
              a new one"
         )),
         Output::LogLost { id, acknowledged, stored } => journal.warn(format!(
-            "server {id} has lost entries that it had acknowledged: it had {acknowledged} and has {stored}. \
+            "node {id} has lost entries that it had acknowledged: it had {acknowledged} and has {stored}. \
              Its data directory may have been replaced. The leader sends the missing data again"
         )),
         Output::ConfigurationChanged { configuration } => journal.info(members(configuration)),
         Output::SendSnapshot { to, index, is_difference, .. } => {
             let what = if *is_difference { "difference to" } else { "snapshot of" };
-            journal.info(format!("server {to} is far behind and gets the {what} entry {index}"));
+            journal.info(format!("node {to} is far behind and gets the {what} entry {index}"));
         }
         Output::InstallSnapshot { snapshot, .. } => journal.info(format!(
-            "this server was far behind and installs the leader's snapshot of entry {}",
+            "this node was far behind and installs the leader's snapshot of entry {}",
             snapshot.index
         )),
         _ => {}
@@ -51,7 +51,7 @@ fn members(configuration: &Configuration) -> String {
     let named = servers.iter().take(SERVERS_NAMED_MAX);
     let named: Vec<_> = named.map(|s| format!("{} at {} ({})", s.id, s.address, s.role.name())).collect();
     let more = if servers.len() > named.len() { ", ..." } else { "" };
-    format!("servers of the cluster: {}{more}", named.join(", "))
+    format!("nodes of the cluster: {}{more}", named.join(", "))
 }
 
 /// Adds an event of the store to the journal, if the event matters to operators. Problems are not logged
@@ -102,7 +102,7 @@ mod tests {
         let configuration = configuration(&[RaftRole::Voter; SERVERS_NAMED_MAX + 1]);
         note_output(&journal, &Output::ConfigurationChanged { configuration });
         let texts: Vec<_> = journal.events().iter().map(|event| event.text.clone()).collect();
-        assert_eq!(texts[..2], ["server 2 at b:1 leads in term 7", "this server leads in term 7"]);
+        assert_eq!(texts[..2], ["node 2 at b:1 leads in term 7", "this node leads in term 7"]);
         assert!(texts[2].contains("(voter), ") && texts[2].ends_with(", ..."), "{texts:?}");
     }
 }

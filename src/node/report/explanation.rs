@@ -49,7 +49,7 @@ pub struct LeaderExplanation {
     pub waits_for: Option<String>,
 }
 
-const SPARE: &str = "This server is a spare, which leaders do not contact.";
+const SPARE: &str = "This node is a spare, which leaders do not contact.";
 
 impl LeaderExplanation {
     /// Returns the explanation for a spare, which takes no part in elections.
@@ -73,7 +73,7 @@ impl Facts<'_> {
             return LeaderExplanation { belief, ..LeaderExplanation::default() };
         }
         let moved = self.view.moved.get(&self.view.own).map(|address| {
-            format!(" This server runs with the address {address}, which the cluster does not know.")
+            format!(" This node runs with the address {address}, which the cluster does not know.")
         });
         LeaderExplanation {
             belief: belief + &moved.unwrap_or_default(),
@@ -100,7 +100,7 @@ impl Facts<'_> {
     /// Returns the id and the address of a server as text.
     fn name(&self, id: ServerId) -> String {
         let address = self.view.configuration.get(id).map(|server| format!(" at {}", server.address));
-        format!("server {id}{}", address.unwrap_or_default())
+        format!("node {id}{}", address.unwrap_or_default())
     }
 
     /// Names the servers for which `is_named` is true, but at most [`SERVERS_NAMED_MAX`], so that the list
@@ -124,16 +124,16 @@ impl Facts<'_> {
         }
         match (view.state, view.leader) {
             (ServerState::Leader, _) if view.is_transferring => {
-                return (format!("This server leads in term {term} and hands the leadership over."), true);
+                return (format!("This node leads in term {term} and hands the leadership over."), true);
             }
-            (ServerState::Leader, _) => return (format!("This server leads in term {term}."), true),
+            (ServerState::Leader, _) => return (format!("This node leads in term {term}."), true),
             (_, Some(leader)) if !self.is_silent(leader) => {
                 return (format!("{} leads in term {term}.", sentence(self.name(leader))), true);
             }
             _ => {}
         }
         if self.servers().is_empty() {
-            return ("This server is in no cluster: no leader has contacted it yet.".into(), false);
+            return ("This node is in no cluster: no leader has contacted it yet.".into(), false);
         }
         if self.own_role() == Some(RaftRole::Spare) {
             return (SPARE.into(), true);
@@ -141,7 +141,7 @@ impl Facts<'_> {
         if self.own_role().is_none() {
             let text = "It was removed, was not added yet, or runs with another id";
             return (
-                format!("The cluster of this server does not have it: {}. {text}.", self.list(|_| true)),
+                format!("The cluster of this node does not have it: {}. {text}.", self.list(|_| true)),
                 false,
             );
         }
@@ -210,13 +210,13 @@ impl Facts<'_> {
         if let Some(refused) = elections.refused.as_ref().filter(|it| it.at >= self.view.leaderless_since) {
             let why = refused.why.map(own_reason).unwrap_or_else(|| "the reason has passed".into());
             let ago = self.seconds_since(refused.at);
-            texts.push(format!("It refused its own vote to server {} {ago} ago: {why}.", refused.candidate));
+            texts.push(format!("It refused its own vote to node {} {ago} ago: {why}.", refused.candidate));
         }
         (!texts.is_empty()).then(|| texts.join(" "))
     }
 
     fn answer(&self, campaign: &Campaign, id: ServerId, answer: Option<VoteReply>) -> String {
-        let name = format!("Server {id}");
+        let name = format!("Node {id}");
         let heard = self.view.heard.get(&id);
         let is_heard = heard.is_some_and(|Time(ms)| self.now.0.saturating_sub(*ms) < HEARD_LATELY_MS);
         // Prefer the reason why this node refuses the server. A refused server also closes its connections,
@@ -228,7 +228,7 @@ impl Facts<'_> {
                 format!("{name} refused: it knows of the newer term {term}.")
             }
             (Some(_), _) => format!(
-                "{name} refused: its log is newer, it has voted for another server, or it still has a \
+                "{name} refused: its log is newer, it has voted for another node, or it still has a \
                  leader, which may have removed this one. Its own status says which."
             ),
             (None, _) if self.view.moved.contains_key(&id) => format!(
@@ -250,8 +250,8 @@ impl Facts<'_> {
         let others =
             self.servers().iter().filter(|server| server.id != self.view.own).take(SERVERS_NAMED_MAX);
         let times = others.map(|server| match self.view.heard.get(&server.id) {
-            Some(time) => format!("server {} {} ago", server.id, self.seconds_since(*time)),
-            None => format!("server {} never", server.id),
+            Some(time) => format!("node {} {} ago", server.id, self.seconds_since(*time)),
+            None => format!("node {} never", server.id),
         });
         let times = times.collect::<Vec<_>>().join(", ");
         (!times.is_empty()).then(|| format!("Last messages: {times}."))
@@ -294,14 +294,14 @@ impl Facts<'_> {
         let (reason, condition) = match obstacle {
             RollCallObstacle::Silent(id) => (
                 format!("{} may have the newest entries and does not answer", self.name(id)),
-                "Start that server. If it is gone, has a new directory, or runs C dqlite",
+                "Start that node. If it is gone, has a new directory, or runs C dqlite",
             ),
             RollCallObstacle::NonVoterAhead(id) => {
                 (format!("{} has the newest entries but is no voter", self.name(id)), "To keep those entries")
             }
             RollCallObstacle::LaterConfiguration(id) => (
                 format!("{} knows of a change of the members that the logs have lost", self.name(id)),
-                "Start all servers, because the real voters may have a leader. If none appears",
+                "Start all nodes, because the real voters may have a leader. If none appears",
             ),
             // `dqlite status` recognises this reason by the words "which no log has any more".
             RollCallObstacle::CommitMissing(id, index) => (
@@ -309,13 +309,13 @@ impl Facts<'_> {
                 "To continue without the lost writes",
             ),
             RollCallObstacle::LogsDiffer(id) => (
-                format!("{} has other entries than this server, which may be committed", self.name(id)),
+                format!("{} has other entries than this node, which may be committed", self.name(id)),
                 "To continue with one of the logs",
             ),
         };
         format!(
             "Too many voters may have lost data, and they elect no leader, because {reason}. {condition}, \
-             stop all servers and run `dqlite recover` with the directories of all servers."
+             stop all nodes and run `dqlite recover` with the directories of all nodes."
         )
     }
 }
@@ -332,7 +332,7 @@ fn own_reason(obstacle: VoteObstacle) -> String {
         VoteObstacle::MayHaveLeader => "a leader may still have been active".into(),
         VoteObstacle::NewerTerm(term) => format!("it knows of the newer term {term}"),
         VoteObstacle::NewerLog => "its own log is newer".into(),
-        VoteObstacle::HasVoted(other) => format!("it has voted for server {other} in that term"),
+        VoteObstacle::HasVoted(other) => format!("it has voted for node {other} in that term"),
         VoteObstacle::Amnesia => {
             "it may have forgotten votes, because its directory is new, damaged or replaced".into()
         }

@@ -80,10 +80,10 @@ fn dead_servers_and_wrong_addresses_are_named_with_the_error_of_the_connection()
         None,
         &[
             "There has been no leader for 20.0 s, in term 4.",
-            "It asked for votes 0.5 s ago: server 2",
-            "Server 2 did not answer: no connection to b:1: Connection refused.",
-            "Server 3 did not answer: no connection to c:1: unknown host.",
-            "Last messages: server 2 21.0 s ago, server 3 never.",
+            "It asked for votes 0.5 s ago: node 2",
+            "Node 2 did not answer: no connection to b:1: Connection refused.",
+            "Node 3 did not answer: no connection to c:1: unknown host.",
+            "Last messages: node 2 21.0 s ago, node 3 never.",
             "It needs 2 of 3 votes, has 1 with its own, and asks again in 1.5 s.",
         ],
     );
@@ -97,7 +97,7 @@ fn a_network_that_is_cut_in_one_direction_is_recognised_by_the_messages_that_arr
     assert_says(
         &view,
         None,
-        &["Server 2 did not answer, although its messages arrive", "Server 3 did not answer: its"],
+        &["Node 2 did not answer, although its messages arrive", "Node 3 did not answer: its"],
     );
 }
 
@@ -110,12 +110,12 @@ fn refusals_have_their_reason_as_far_as_it_is_known() {
     assert_says(
         &view,
         None,
-        &["Server 2 refused: it knows of the newer term 9.", "Server 3 agreed.", "has 2 with"],
+        &["Node 2 refused: it knows of the newer term 9.", "Node 3 agreed.", "has 2 with"],
     );
     answer(&mut view.elections, 2, false, 5);
-    assert_says(&view, None, &["Server 2 refused:", "may have removed this one"]);
+    assert_says(&view, None, &["Node 2 refused:", "may have removed this one"]);
     for (why, expected) in [
-        (VoteObstacle::HasVoted(ServerId(1)), "it has voted for server 1 in that term"),
+        (VoteObstacle::HasVoted(ServerId(1)), "it has voted for node 1 in that term"),
         (VoteObstacle::NewerLog, "its own log is newer"),
         (VoteObstacle::HasLeader, "it still had a leader"),
         (VoteObstacle::Amnesia, "its directory is new, damaged or replaced"),
@@ -123,7 +123,7 @@ fn refusals_have_their_reason_as_far_as_it_is_known() {
         let at = Time(99_000);
         let candidate = ServerId(3);
         view.elections.refused = Some(RefusedVote { at, candidate, why: Some(why) });
-        assert_says(&view, None, &["It refused its own vote to server 3 1.0 s ago", expected]);
+        assert_says(&view, None, &["It refused its own vote to node 3 1.0 s ago", expected]);
     }
 }
 
@@ -132,20 +132,20 @@ fn messages_of_another_release_that_cannot_be_read_are_a_reason() {
     let mut view = leaderless(&[RaftRole::Voter; 3]);
     view.elections = asked();
     view.elections.note_problem(ServerId(2), "unknown type 99 of a message".into());
-    assert_says(&view, None, &["Server 2 did not answer: unknown type 99 of a message."]);
+    assert_says(&view, None, &["Node 2 did not answer: unknown type 99 of a message."]);
 }
 
 #[test]
 fn a_server_that_may_not_lead_says_why() {
     let mut view = leaderless(&[RaftRole::Standby, RaftRole::Voter]);
     view.campaign_obstacle = Some(CampaignObstacle::NoVoter);
-    assert_says(&view, None, &["because it is no voter. Voters: server 2", "It waits for a leader."]);
+    assert_says(&view, None, &["because it is no voter. Voters: node 2", "It waits for a leader."]);
     let mut view = leaderless(&[RaftRole::Voter; 3]);
     view.campaign_obstacle = Some(CampaignObstacle::Amnesia);
     assert_says(&view, None, &["its directory is new, damaged or replaced"]);
     view.own = ServerId(7);
     assert_says(&view, None, &["does not have it", "It was removed", "It waits for a leader that adds it."]);
-    assert_says(&leaderless(&[]), None, &["This server is in no cluster"]);
+    assert_says(&leaderless(&[]), None, &["This node is in no cluster"]);
 }
 
 #[test]
@@ -168,12 +168,12 @@ fn a_server_with_an_active_leader_says_only_that() {
     view.leader = Some(ServerId(2));
     view.heard.insert(ServerId(2), Time(99_000));
     let explain = |view: &RaftView| Facts { view, fault: None, now: NOW }.explain();
-    assert!(explain(&view).text().starts_with("Server 2 at "), "{:?}", explain(&view));
+    assert!(explain(&view).text().starts_with("Node 2 at "), "{:?}", explain(&view));
     view.heard.insert(ServerId(2), Time(90_000));
     assert_says(&view, None, &["led in term 4, but has sent nothing for 10.0 s."]);
     view.state = ServerState::Leader;
     view.is_transferring = true;
-    assert_eq!(explain(&view).text(), "This server leads in term 4 and hands the leadership over.");
+    assert_eq!(explain(&view).text(), "This node leads in term 4 and hands the leadership over.");
     let spare = explain(&leaderless(&[RaftRole::Spare, RaftRole::Voter]));
-    assert_eq!(spare.text(), "This server is a spare, which leaders do not contact.");
+    assert_eq!(spare.text(), "This node is a spare, which leaders do not contact.");
 }

@@ -144,11 +144,11 @@ mod tests {
         let journal = Journal::default();
         journal.warn("data directory repaired".into());
         for _ in 0..EVENTS_KEPT {
-            journal.info("server 2 has connected".into());
-            journal.info("server 2 has disconnected".into());
+            journal.info("node 2 has connected".into());
+            journal.info("node 2 has disconnected".into());
         }
         let texts: Vec<_> = journal.events().iter().map(|event| event.text.clone()).collect();
-        assert_eq!(texts, ["data directory repaired", "server 2 has connected", "server 2 has disconnected"]);
+        assert_eq!(texts, ["data directory repaired", "node 2 has connected", "node 2 has disconnected"]);
         assert_eq!(journal.events()[2].number, 2 * EVENTS_KEPT as u64 + 1);
     }
 
@@ -159,7 +159,7 @@ mod tests {
             let lines = (0..1000).filter_map(|_| journal.record("info", text.into()));
             lines.map(|line| line == text).collect::<Vec<_>>()
         };
-        for text in ["server 2 has connected", "server 3 has connected"] {
+        for text in ["node 2 has connected", "node 3 has connected"] {
             assert_eq!(
                 lines(text),
                 [true, true, true, true, false],

@@ -45,7 +45,7 @@ pub fn dropped_entries_warning(directory: &Path, repairs: &[String]) -> String {
     let path = directory.display();
     let repairs = repairs.join("; ");
     format!(
-        "{WRITES_MAY_BE_LOST}, unless other servers have them: {repairs}; any damaged files are kept as \
+        "{WRITES_MAY_BE_LOST}, unless other nodes have them: {repairs}; any damaged files are kept as \
          corrupt-* in {path}: see 'dqlite check {path}'"
     )
 }
@@ -85,7 +85,7 @@ impl LossAlarm {
         self.was_raised.store(true, Ordering::Relaxed);
         let path = dropped_path(self.directory.get().map_or(Path::new(""), PathBuf::as_path), index, term);
         journal.error(format!(
-            "server {leader} leads without entries that this server knows as committed, up to entry {index} \
+            "node {leader} leads without entries that this node knows as committed, up to entry {index} \
              of term {term}: they are kept in {}. {ADVICE}",
             path.display()
         ));

@@ -106,7 +106,7 @@ impl fmt::Display for LoadProgress {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
     /// The node is loading its data, which ends by itself.
-    #[error("this server is loading: {0}")]
+    #[error("this node is loading: {0}")]
     Loading(LoadProgress),
     /// Any other reason, as part of a sentence.
     #[error("{0}")]
@@ -163,11 +163,7 @@ impl NodeRecords {
         let view = self.view();
         for server in &view.configuration.servers {
             if let Some(progress) = view.transfers.get(&server.id).filter(|one| one.amount.is_large()) {
-                lines.push(format!(
-                    "server {} at {} is {progress}",
-                    server.id,
-                    server.address.escape_debug()
-                ));
+                lines.push(format!("node {} at {} is {progress}", server.id, server.address.escape_debug()));
             }
         }
         lines
@@ -205,7 +201,7 @@ mod tests {
         meter.done.store(2_000_000, Ordering::Relaxed);
         assert_eq!(
             records.progress_lines(),
-            ["this server is loading: receiving a snapshot, 2.0 MB of 8.0 MB (25 %)"]
+            ["this node is loading: receiving a snapshot, 2.0 MB of 8.0 MB (25 %)"]
         );
         meter.done.store(9_000_000, Ordering::Relaxed);
         assert_eq!(records.loading().unwrap().amount.percent(), Some(100));

@@ -26,9 +26,7 @@ impl NodeRecords {
             _ => obstacle(&self.view(), polled_cluster.as_deref(), Time(clock_ms())).map(NotReady::Other),
         };
         if reason.is_some() && self.lacks_room_for_snapshot() {
-            return Some(NotReady::Other(
-                "the disk of this server is too full for the cluster's data".into(),
-            ));
+            return Some(NotReady::Other("the disk of this node is too full for the cluster's data".into()));
         }
         reason
     }
@@ -41,7 +39,7 @@ fn obstacle(view: &RaftView, polled_cluster: Option<&PolledCluster>, now: Time) 
     // A spare has no data that could be stale. It only needs to know a leader to which it can send clients.
     if let Some(PolledCluster { leader, at, .. }) = polled_cluster {
         let is_led = leader.is_some() && now.0.saturating_sub(at.0) <= READY_SILENCE_MS;
-        return (!is_led).then(|| "this server is a spare and finds no leader".into());
+        return (!is_led).then(|| "this node is a spare and finds no leader".into());
     }
     if view.leader.is_none() {
         return Some(without_leader(view));
@@ -52,30 +50,28 @@ fn obstacle(view: &RaftView, polled_cluster: Option<&PolledCluster>, now: Time) 
     let known = view.commit_index.max(view.leader_commit);
     let lag = known.0.saturating_sub(view.applied_index.0);
     if lag > READY_LAG_MAX && view.lag != Some(FollowerLag::Diverged) {
-        return Some(format!("this server lacks {lag} entries"));
+        return Some(format!("this node lacks {lag} entries"));
     }
     let reason = match view.lag? {
         FollowerLag::Diverged => {
-            "this server has applied entries that the leader lacks, and cannot follow it: restart it. If \
+            "this node has applied entries that the leader lacks, and cannot follow it: restart it. If \
              that does not help, rename its directory and start it with a new one"
         }
-        FollowerLag::Behind => "this server has not received all data of the cluster yet",
-        FollowerLag::Loading => "this server has not applied its log yet",
-        FollowerLag::Amnesia => {
-            "this server gives no votes yet, because its directory is new or was replaced"
-        }
+        FollowerLag::Behind => "this node has not received all data of the cluster yet",
+        FollowerLag::Loading => "this node has not applied its log yet",
+        FollowerLag::Amnesia => "this node gives no votes yet, because its directory is new or was replaced",
     };
     Some(reason.into())
 }
 
 /// Returns the text for a server that knows no leader, with the cause if `view` shows one.
 fn without_leader(view: &RaftView) -> String {
-    let text = "this server knows no leader";
+    let text = "this node knows no leader";
     if !view.configuration.servers.is_empty() && !view.configuration.contains(view.own) {
         return format!("{text}: it was removed from its cluster, or has not joined yet");
     }
     match view.elections.problems.iter().next() {
-        Some((id, problem)) => format!("{text}. It has refused server {id}: {problem}"),
+        Some((id, problem)) => format!("{text}. It has refused node {id}: {problem}"),
         None => text.into(),
     }
 }
@@ -97,7 +93,7 @@ mod tests {
         view.heard.insert(ServerId(2), now);
         assert_eq!(
             obstacle(&view, None, now),
-            Some(format!("this server lacks {} entries", READY_LAG_MAX + 1))
+            Some(format!("this node lacks {} entries", READY_LAG_MAX + 1))
         );
         view.applied_index = Index(5);
         assert_eq!(obstacle(&view, None, now), None);
@@ -111,7 +107,7 @@ mod tests {
     fn a_server_without_a_leader_tells_a_refusal_or_its_removal() {
         let mut view = RaftView { own: ServerId(3), ..RaftView::default() };
         view.elections.note_problem(ServerId(2), "it belongs to the cluster 1".into());
-        assert!(without_leader(&view).ends_with("refused server 2: it belongs to the cluster 1"));
+        assert!(without_leader(&view).ends_with("refused node 2: it belongs to the cluster 1"));
         view.configuration = crate::node::testing::configuration(&[crate::raft::RaftRole::Voter; 2]).into();
         assert!(without_leader(&view).contains("removed"));
     }

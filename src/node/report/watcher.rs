@@ -115,7 +115,7 @@ impl Watcher {
     /// the address from the configuration, because the other side could state a new address each time.
     pub fn connected(&mut self, peer: &PeerIdentity) {
         let Some(ConfiguredServer { id, address, .. }) = self.view.configuration.get(peer.id) else { return };
-        self.records.journal.info(format!("server {id} at {address} has connected to this one"));
+        self.records.journal.info(format!("node {id} at {address} has connected to this one"));
         if peer.address == *address {
             self.view.moved.remove(id);
         } else {
@@ -127,7 +127,7 @@ impl Watcher {
     /// Records that the last connection from the server `id` has closed.
     pub fn disconnected(&mut self, id: ServerId) {
         if self.view.configuration.contains(id) {
-            self.records.journal.info(format!("server {id} has disconnected"));
+            self.records.journal.info(format!("node {id} has disconnected"));
         }
     }
 

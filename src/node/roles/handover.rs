@@ -85,7 +85,7 @@ impl Handover {
         let _ = timeout_at(deadline, leadership.transfer_ended()).await;
         let servers = self.shared.membership.servers();
         match servers.iter().find(|server| server.id == self.id) {
-            None => return Err("this server is not in the configuration of its cluster".into()),
+            None => return Err("this node is not in the configuration of its cluster".into()),
             Some(own) if own.role == RaftRole::Spare => return Ok(()),
             Some(_) => {}
         }
@@ -112,7 +112,7 @@ impl Handover {
                 // server receives no log entries once it is a spare.
                 let soon = deadline.min(Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS));
                 let fetched = retry(soon, || self.servers(soon)).await;
-                servers = fetched.map_err(|e| format!("this server keeps its role: {e}"))?;
+                servers = fetched.map_err(|e| format!("this node keeps its role: {e}"))?;
                 state = self.state(&servers, false);
             }
             match (state.next_step(), state.succession) {
@@ -144,7 +144,7 @@ impl Handover {
                     };
                     return self.assign(self.id, role, voters_min, deadline).await.map_err(|e| {
                         format!(
-                            "server {successor} has taken over, but this one is no {} yet: {e}",
+                            "node {successor} has taken over, but this one is no {} yet: {e}",
                             role.name()
                         )
                     });
@@ -189,7 +189,7 @@ impl Handover {
         let mut voters = self.check_quorum(servers).await?;
         while self.are_others_loading(&voters) {
             if Instant::now() + LAST_STEPS >= deadline {
-                return Err("this server still leads: the other voters are loading their data".into());
+                return Err("this node still leads: the other voters are loading their data".into());
             }
             sleep(LOADING_CHECK_PERIOD).await;
             voters = self.check_quorum(servers).await?;
@@ -220,7 +220,7 @@ impl Handover {
             return Ok(voters);
         }
         Err(format!(
-            "this server still leads: only {online} of {all} voters are online, too few for an election"
+            "this node still leads: only {online} of {all} voters are online, too few for an election"
         ))
     }
 
@@ -259,7 +259,7 @@ impl Handover {
             // The transfer has failed, but this server has lost the leadership anyway, which is all that was
             // needed.
             Err(_) if !self.shared.resources.leadership.is_leading() => Ok(()),
-            Err(Temporary(why) | Permanent(why)) => Err(format!("this server still leads: {why}")),
+            Err(Temporary(why) | Permanent(why)) => Err(format!("this node still leads: {why}")),
         }
     }
 
@@ -270,25 +270,25 @@ impl Handover {
         role: RaftRole,
         deadline: Instant,
     ) -> Result<ServerId, String> {
-        let keeps = |why| format!("this server keeps its role of a {}: {why}", role.name());
+        let keeps = |why| format!("this node keeps its role of a {}: {why}", role.name());
         let exchange = Some(&self.settings.exchange);
         let polling = self.poller.examine(servers, exchange, Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS));
         let Ok(polled) = timeout_at(deadline, polling).await else {
-            return Err(keeps("the other servers did not answer in time".into()));
+            return Err(keeps("the other nodes did not answer in time".into()));
         };
         let examined = polled.map_err(|shortage| keeps(shortage.to_string()))?;
         let (members, fitness) = self.assess(&examined);
         let mut why = match servers.len() {
-            1 => "it is the only server of its cluster".to_owned(),
-            _ => "no other server is online and has a lower role".to_owned(),
+            1 => "it is the only node of its cluster".to_owned(),
+            _ => "no other node is online and has a lower role".to_owned(),
         };
         for (id, condition) in candidates(&members, &fitness, self.id, role) {
             why = match condition {
-                CandidateCondition::FullDisk => format!("the disk of server {id} is full"),
-                CandidateCondition::Loading => format!("server {id} is still loading its data"),
+                CandidateCondition::FullDisk => format!("the disk of node {id} is full"),
+                CandidateCondition::Loading => format!("node {id} is still loading its data"),
                 CandidateCondition::Fit => match self.assign(id, role, 0, deadline - LAST_STEPS).await {
                     Ok(()) => return Ok(id),
-                    Err(error) => format!("server {id} could not take it: {error}"),
+                    Err(error) => format!("node {id} could not take it: {error}"),
                 },
             };
             if condition == CandidateCondition::Fit && Instant::now() + LAST_STEPS >= deadline {
@@ -347,7 +347,7 @@ impl Handover {
         let leader = leader.ok_or_else(|| Temporary("no leader is known".into()))?;
         let answer = async { self.shared.call(&leader.address, deadline).await?.call(request).await };
         answer.await.map_err(|error| {
-            let text = format!("the leader, server {}: {error}", leader.id);
+            let text = format!("the leader, node {}: {error}", leader.id);
             match error {
                 ServerCallError::Refused { code, message } if !is_temporary(code, &message) => {
                     Permanent(text)
@@ -441,14 +441,14 @@ mod tests {
     async fn a_leader_transfers_its_leadership_before_its_role() {
         let (outcome, steps) = hand_over(&[Voter, Voter, Standby, Spare], 1, 0, 0).await;
         assert_eq!(outcome, Ok(()));
-        assert_eq!(steps, ["server 2 leads", "server 3: voter", "server 1: spare"]);
+        assert_eq!(steps, ["node 2 leads", "node 3: voter", "node 1: spare"]);
     }
 
     #[tokio::test]
     async fn the_only_voter_promotes_its_successor_before_it_stops_to_lead() {
         let (outcome, steps) = hand_over(&[Voter, Spare], 1, 0, 0).await;
         assert_eq!(outcome, Ok(()));
-        assert_eq!(steps, ["server 2: voter", "server 2 leads", "server 1: spare"]);
+        assert_eq!(steps, ["node 2: voter", "node 2 leads", "node 1: spare"]);
     }
 
     #[tokio::test]
@@ -457,26 +457,26 @@ mod tests {
         for (offline, refused, successor) in [(0, 0, 3), (3, 0, 4), (0, 3, 4), (3, 4, 5)] {
             let (outcome, steps) = hand_over(&roles, 2, offline, refused).await;
             assert_eq!(outcome, Ok(()));
-            assert_eq!(steps, [format!("server {successor}: voter"), "server 1: spare".into()]);
+            assert_eq!(steps, [format!("node {successor}: voter"), "node 1: spare".into()]);
         }
         let (outcome, steps) = hand_over(&[Standby, Voter, Spare], 2, 0, 0).await;
-        assert_eq!((outcome, &steps[0][..]), (Ok(()), "server 3: stand-by"));
+        assert_eq!((outcome, &steps[0][..]), (Ok(()), "node 3: stand-by"));
     }
 
     #[tokio::test]
     async fn a_server_without_a_successor_keeps_its_role_and_says_why() {
         for (roles, leader, reason) in [
-            (&[Voter][..], 1, "it is the only server of its cluster"),
-            (&[Voter, Voter, Voter], 2, "no other server is online and has a lower role"),
+            (&[Voter][..], 1, "it is the only node of its cluster"),
+            (&[Voter, Voter, Voter], 2, "no other node is online and has a lower role"),
         ] {
             let (outcome, steps) = hand_over(roles, leader, 0, 0).await;
-            assert_eq!(outcome, Err(format!("this server keeps its role of a voter: {reason}")));
+            assert_eq!(outcome, Err(format!("this node keeps its role of a voter: {reason}")));
             assert!(steps.is_empty(), "{steps:?}");
         }
         let (outcome, steps) = hand_over(&[Voter, Voter, Voter, Spare], 1, 0, 4).await;
         let error = outcome.unwrap_err();
-        assert!(error.starts_with("leadership was given up, but this server keeps its role"), "{error}");
-        assert_eq!(steps, ["server 2 leads"]);
+        assert!(error.starts_with("leadership was given up, but this node keeps its role"), "{error}");
+        assert_eq!(steps, ["node 2 leads"]);
     }
 
     #[tokio::test]
@@ -496,7 +496,7 @@ mod tests {
     #[tokio::test]
     async fn one_of_two_voters_keeps_its_vote_also_with_role_management() {
         for (roles, leader, offline, expected) in [
-            (&[Voter, Voter][..], 1, 0, &["server 2 leads"][..]),
+            (&[Voter, Voter][..], 1, 0, &["node 2 leads"][..]),
             (&[Voter, Voter], 2, 0, &[]),
             (&[Voter, Voter, Spare], 2, 3, &[]),
         ] {

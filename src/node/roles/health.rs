@@ -87,7 +87,7 @@ pub struct HealthChecker {
 /// Error for a check that failed because this node lacks the file descriptors or the memory for a connection.
 /// The state of the other servers is then unknown, so they must not be taken for offline.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot check the other servers: {0}")]
+#[error("cannot check the other nodes: {0}")]
 pub struct ResourceShortage(ServerCallError);
 
 impl HealthChecker {
@@ -138,8 +138,8 @@ impl HealthChecker {
                     answers.insert(id, answer);
                 }
                 Some(Ok((_, Err(error)))) if error.is_own_shortage() => return Err(ResourceShortage(error)),
-                Some(Ok((id, Err(error)))) => tracing::debug!(%id, %error, "server does not answer"),
-                Some(Err(error)) => tracing::warn!(%error, "internal error while checking a server"),
+                Some(Ok((id, Err(error)))) => tracing::debug!(%id, %error, "node does not answer"),
+                Some(Err(error)) => tracing::warn!(%error, "internal error while checking a node"),
             }
         }
         let examined = |server: &ConfiguredServer| {

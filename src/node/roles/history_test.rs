@@ -23,7 +23,7 @@ fn the_wait_doubles_with_each_move_up_to_its_limit_and_is_forgotten() {
     }
     let fitness = history.fitness(S1, ALWAYS, now_ms + SPREAD_WAIT_MAX_MS);
     assert!(fitness.may_vote_for_spread && !fitness.may_vote_for_weight);
-    assert!(history.fitness(S2, Some(LEADER_STEADY_MS), now_ms).may_lead, "another server");
+    assert!(history.fitness(S2, Some(LEADER_STEADY_MS), now_ms).may_lead, "another node");
     assert!(history.fitness(S1, Some(LEADER_STEADY_MS), now_ms + BACKOFF_FORGOTTEN_MS).may_lead);
     assert_eq!(history.fitness(S2, None, now_ms), Fitness::default());
 }

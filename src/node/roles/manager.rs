@@ -174,7 +174,7 @@ impl RoleManagement {
     ) -> Option<Vec<ExaminedServer>> {
         let examined = self.poller.examine(servers, Some(&self.settings.exchange), time_limit).await;
         let mut examined = examined
-            .inspect_err(|error| tracing::warn!(%error, "role management cannot check the servers"))
+            .inspect_err(|error| tracing::warn!(%error, "role management cannot check the nodes"))
             .ok()?;
         // This server does not send itself a report.
         let own_id = self.shared.membership.own_id();
@@ -387,7 +387,7 @@ impl RoleManagement {
         if self.has_full_disk() {
             // This move is no optimisation, so an open transaction cannot postpone it.
             let _pause = resources.pause_writers().await;
-            return self.transfer(id, "because the disk of this server is full").await;
+            return self.transfer(id, "because the disk of this node is full").await;
         }
         let writers = seen.writers.insert(resources.open_writers());
         if earlier_writers.is_none_or(|earlier| earlier.overlaps(writers))
@@ -421,7 +421,7 @@ impl RoleManagement {
         self.note_move(id, EventTopic::Leadership);
         match self.shared.orders.execute(AdminAction::Transfer(Some(id))).await {
             Ok(()) => {
-                let text = format!("the leadership was transferred to server {id}, {reason}");
+                let text = format!("the leadership was transferred to node {id}, {reason}");
                 self.shared.records.journal.info(text);
             }
             Err(refusal) => tracing::info!(%id, %refusal, "leadership not transferred"),
@@ -518,8 +518,8 @@ mod tests {
         // Server 4 cannot be promoted, and server 3 is offline.
         let cluster = FakeCluster::new(&[Voter, Voter, Voter, Spare, Spare], 1, 3, 4);
         manage(&cluster).enable();
-        assert_eq!(cluster.next_step().await, "server 5: voter");
-        assert_eq!(cluster.next_step().await, "server 3: spare");
+        assert_eq!(cluster.next_step().await, "node 5: voter");
+        assert_eq!(cluster.next_step().await, "node 3: spare");
     }
 
     #[tokio::test]
@@ -528,8 +528,8 @@ mod tests {
         let cluster = FakeCluster::new(&[Voter, Voter, Voter, Spare], 1, 3, 0);
         cluster.fail_with_next_change(2);
         manage(&cluster).enable();
-        assert_eq!(cluster.next_step().await, "server 4: voter");
-        assert_eq!(cluster.next_step().await, "server 2: spare");
+        assert_eq!(cluster.next_step().await, "node 4: voter");
+        assert_eq!(cluster.next_step().await, "node 2: spare");
     }
 
     #[tokio::test]
@@ -548,7 +548,7 @@ mod tests {
         settings.enable();
         pass_rounds().await;
         // Server 2 is offline. An earlier round would have made server 3 a stand-by.
-        assert_eq!(cluster.next_step().await, "server 3: voter");
-        assert_eq!(cluster.next_step().await, "server 4: voter");
+        assert_eq!(cluster.next_step().await, "node 3: voter");
+        assert_eq!(cluster.next_step().await, "node 4: voter");
     }
 }

@@ -176,7 +176,7 @@ impl RawClient {
 
     /// Returns id and address of the leader that the server names, or 0 and an empty text.
     pub fn leader(&mut self) -> Result<(u64, String), Failure> {
-        let Response::Server { id, address } = self.call(Request::Leader)? else { panic!("no server") };
+        let Response::Server { id, address } = self.call(Request::Leader)? else { panic!("no node") };
         Ok((id, String::from_utf8(address.to_vec()).unwrap()))
     }
 

@@ -86,7 +86,7 @@ def ghosts_can_be_removed(operator, _):
     operator.refused(f"{NOBODY} does not answer, so it stays a spare", "assign", NOBODY, "voter")
     operator.run("remove", 77)
     assert 77 not in operator.servers()
-    operator.refused("no server has the id or address 77", "remove", 77)
+    operator.refused("no node has the id or address 77", "remove", 77)
     operator.wait_for_agreement()
     operator.run("status")
 

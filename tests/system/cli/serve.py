@@ -207,12 +207,12 @@ def programs_can_read_the_events_and_the_log(services):
     service = Service("watched", "--json")
     services.append(service)
     service.start()
-    service.expect(f"STATUS=leader {service.address}, this server: voter")
+    service.expect(f"STATUS=leader {service.address}, this node: voter")
     assert service.end(signal.SIGTERM) == 0
     with open(f"{service.directory}.log") as log:
         lines = [json.loads(line) for line in log]
     assert {"ready", "status", "stopping"} <= {line.get("event") for line in lines}, lines
-    assert "this server leads in term 1" in [line.get("message") for line in lines], lines
+    assert "this node leads in term 1" in [line.get("message") for line in lines], lines
 
 
 def main():

@@ -185,7 +185,7 @@ def servers_can_be_added_and_removed():
     assert "is not voter, stand-by or spare" in run(".assign 7 leader", code=1)
     run(".remove 7")
     assert "|127.0.0.1:1|" not in run(".cluster")
-    assert "no server has the id or address 7" in run(".remove 7", code=1)
+    assert "no node has the id or address 7" in run(".remove 7", code=1)
 
 
 class Terminal:

@@ -44,7 +44,7 @@ def test_the_file_supplies_all_three_values_or_none(encrypted, dqlite, client_en
     client_env.write_text("DQLITE_SERVERS: nonsense\n")
     assert f"{client_env}: line 1: expected NAME=VALUE" in dqlite("status", code=2)
     assert "not a command" not in dqlite("shop", "SELECT 1", code=2)
-    assert "the server encrypts" in dqlite("status", "-s", encrypted, code=1)
+    assert "the node encrypts" in dqlite("status", "-s", encrypted, code=1)
     assert "--servers" in dqlite("status", *ADMIN, code=2)
     dqlite("backup", "verify", "backup")
     dqlite("restore", "--from-backup=backup/shop", "--at=now", "--to-file=one.db")
@@ -73,7 +73,7 @@ def test_a_name_selects_its_own_file_and_no_other(encrypted, dqlite, client_env,
     # What is typed wins over a variable, in both directions.
     monkeypatch.setenv("DQLITE_CLUSTER_NAME", "staging")
     assert f"Leader: {encrypted}" in dqlite("status")
-    assert "the server encrypts" in dqlite("status", "-s", encrypted, code=1)
+    assert "the node encrypts" in dqlite("status", "-s", encrypted, code=1)
     monkeypatch.setenv("DQLITE_SERVERS", "nonsense")
     monkeypatch.setenv("DQLITE_CERT", "missing")
     assert f"Leader: {encrypted}" in dqlite("status", "-C", "staging")

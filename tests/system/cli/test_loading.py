@@ -131,7 +131,7 @@ def test_a_dead_node_is_removed_while_its_successor_shows_its_progress(serve, la
     status = json.loads(dqlite("status", "-s", cluster.leader().address, "--json"))
     assert [server["address"] for server in status["servers"] if server["loading"]] == [new.address]
     assert f"{new.address} is loading: receiving" in status["warnings"][0]
-    wait_for("a line in its log", lambda: "this server is loading: receiving" in whole_lines(new.log))
+    wait_for("a line in its log", lambda: "this node is loading: receiving" in whole_lines(new.log))
     assert role(cluster, new) == SPARE
     line.throttle_after = None
     wait_for("its vote", lambda: role(cluster, new) == VOTER)
@@ -161,7 +161,7 @@ def test_a_voter_with_a_new_disk_is_loading_and_does_not_get_the_leadership(serv
     everyone = f"{cluster.servers},{line.address}"
     options = ["--listen", line.behind, "--cluster", everyone, *cluster.timing_options]
     new = launch(*options, address=line.address)
-    wait_for("a line in its log", lambda: "this server is loading" in whole_lines(new.log))
+    wait_for("a line in its log", lambda: "this node is loading" in whole_lines(new.log))
     shown = dqlite("status", "-s", cluster.servers, code=1)
     assert "because it is loading: receiving" in shown and " %)" in shown and "another id" not in shown
     assert "because it is loading" in dqlite("transfer", "-s", cluster.servers, new.address, code=1)

@@ -21,11 +21,11 @@ COMMANDS = [
 @pytest.mark.parametrize(
     ("certificates", "cause"),
     [
-        ([], "the server encrypts its connections"),
-        (["next"], "the server's certificate does not belong to this cluster"),
-        (["next", "cluster"], "the server refuses the certificate of this side, which it does not know"),
-        (["expired", "cluster"], "the server refuses the certificate of this side, which has expired"),
-        (["client", "cluster"], "the server gives no rights to the certificate of this side"),
+        ([], "the node encrypts its connections"),
+        (["next"], "the node's certificate does not belong to this cluster"),
+        (["next", "cluster"], "the node refuses the certificate of this side, which it does not know"),
+        (["expired", "cluster"], "the node refuses the certificate of this side, which has expired"),
+        (["client", "cluster"], "the node gives no rights to the certificate of this side"),
     ],
     ids=["none", "other_cluster", "unknown", "expired", "no_rights"],
 )

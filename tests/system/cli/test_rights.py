@@ -200,7 +200,7 @@ def test_status_names_a_file_that_no_node_has_and_a_revocation_without_effect(
     status = ["status", *servers, *CLUSTER]
     log = start(servers[1], "-c", own_copy(work, "own.crt"), "-k", "cluster.key")
     dqlite(*servers, *CLUSTER, "shop", "CREATE TABLE t(a)")
-    assert "No server has the rights that cluster.rights has" in dqlite(*status)
+    assert "No node has the rights that cluster.rights has" in dqlite(*status)
     assert "gives no rights" in dqlite(*servers, *SHOP, "--timeout=1", "shop", "SELECT 1", code=1)
     assert "own.rights does not exist" in dqlite(*status, code=1)
     own_copy(work, "own.rights")

@@ -70,7 +70,7 @@ def test_both_forms_share_one_lock_and_only_one_is_checked(encrypted, dqlite, co
     assert holder.times()[-1] < checked.times()[0]
     unchecked = contend("-s", encrypted, *APP, "--lock", "app")
     wait_for("an unchecked waiter", lambda: waiters(dqlite, *cluster) == {unchecked.process.pid: False})
-    assert "No checked standby" in dqlite("status", *cluster, "--require-standby=app", "--wait=0", code=1)
+    assert "No checked instance" in dqlite("status", *cluster, "--require-standby=app", "--wait=0", code=1)
 
 
 def test_a_path_that_does_not_open_the_database_is_refused(encrypted, dqlite, work):

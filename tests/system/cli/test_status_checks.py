@@ -122,5 +122,5 @@ def test_the_messages_of_a_starting_cluster_do_not_alarm(launch, dqlite, free_ad
     nodes.append(launch("--cluster", servers, address=addresses[2]))
     dqlite("status", "-s", servers, "--wait=120")
     for node in nodes:
-        wait_for("the role", lambda node=node: "this server: voter" in node.log.read_text())
-        assert re.search(".*this server: ", node.log.read_text())[0].startswith("leader ")
+        wait_for("the role", lambda node=node: "this node: voter" in node.log.read_text())
+        assert re.search(".*this node: ", node.log.read_text())[0].startswith("leader ")

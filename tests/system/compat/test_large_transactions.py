@@ -89,6 +89,6 @@ def test_beside_a_c_server_the_error_names_limit_and_remedy(members, c_library):
     with members(OURS, C) as cluster, Client(cluster.member(1).address, 4 * PATIENCE_S) as client:
         client.open(cluster.database)
         client.exec("CREATE TABLE t (b)")
-        with pytest.raises(Refused, match=rf"^{sqlite3.SQLITE_FULL}: .*at most 520 MB.*upgrade all servers"):
+        with pytest.raises(Refused, match=rf"^{sqlite3.SQLITE_FULL}: .*at most 520 MB.*upgrade all nodes"):
             client.exec(endless)
         assert client.query("SELECT count(*) FROM t") == [(0,)]

@@ -24,7 +24,7 @@ def test_the_commands_and_queries_for_monitoring(run, stage, serve, work):
         commands = re.findall(r"(?ms)^```sh\n(.*?)^```", (ROOT / page).read_text())
         output = shell("".join(each for each in commands if "--require-holder" not in each))
         assert f"Leader: {cluster.servers}" in output
-        assert "this server leads in term" in output
+        assert "this node leads in term" in output
 
     queries = re.findall(r"(?ms)^```sql\n(.*?)^```", (ROOT / "docs/reference/status.md").read_text())
     assert queries

@@ -78,7 +78,7 @@ def wrong_address(cluster):
     with socket.create_server((host, int(port))):
         second.address = cluster.network.address(second.id)
         second.start(OURS)
-        expect(second, f"This server runs with the address {second.address}")
+        expect(second, f"This node runs with the address {second.address}")
 
 
 def full_disk(cluster):
@@ -102,13 +102,13 @@ def failed_disk(cluster):
     disk.break_down()
     expect(only, "This node has stopped working", lambda: write(only))
     assert only.directory in status(only)["fault"]
-    assert only.traced("before the fault: this server leads in term 1") == 1, "the log has the earlier events"
+    assert only.traced("before the fault: this node leads in term 1") == 1, "the log has the earlier events"
 
 
 def paused_process(cluster):
     first, second = form(cluster, 2)
     first.pause()
-    expect(second, "Server 1 did not answer: its process may be paused")
+    expect(second, "Node 1 did not answer: its process may be paused")
     time.sleep(3)
     # Otherwise the cluster would have a leader again before the paused server can be asked.
     second.kill()
@@ -136,7 +136,7 @@ def race_for_a_term(cluster):
         for candidate in candidates:
             send_as(candidate, first, REQUEST_VOTE, term, candidate.id, 1000, term - 1, 0)
 
-    expect(first, "it has voted for server", ask_for_votes)
+    expect(first, "it has voted for node", ask_for_votes)
 
 
 def damaged_directory(cluster):

@@ -40,7 +40,7 @@ def test_one_name_stands_for_all_servers(set_hosts, launch, dqlite, work):
         for count in 1, 2:
             set_hosts([(11 + number, "all.test") for number in range(count)])
             dqlite("init", "-s", "all.test:9001", "--timeout=2", code=1)
-            assert cluster.find_leader() is None, f"{count} servers have bootstrapped a cluster"
+            assert cluster.find_leader() is None, f"{count} nodes have bootstrapped a cluster"
         set_hosts([(host, "all.test") for host in (11, 12, 13)])
         dqlite("init", "-s", "all.test:9001")
         is_whole(cluster, 1)

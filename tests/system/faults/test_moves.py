@@ -157,7 +157,7 @@ def test_move_checks_both_addresses(serve, stage, free_address):
     cluster = serve(3)
     one, other, _ = sorted(cluster.members, key=lambda member: member is cluster.leader())
     assert "no node answers" in move(stage, cluster, one.id, free_address())
-    assert f"server {other.id} has the address" in move(stage, cluster, one.id, other.address)
+    assert f"node {other.id} has the address" in move(stage, cluster, one.id, other.address)
     assert "all interfaces" in move(stage, cluster, one.id, "0.0.0.0:1")
     alias = "[::ffff:" + one.address.replace(":", "]:")
     assert move(stage, cluster, one.address, alias) == "done"

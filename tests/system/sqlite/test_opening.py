@@ -152,7 +152,7 @@ def test_a_wrong_name_gives_a_reason_and_no_local_database(link_file):
         "wrong mode": '"mode"',
         "file:link?nolock=1": "nolock",
         "two": "one line",
-        "bare": "no server",
+        "bare": "no node",
     }
     code = """
         for name in sys.argv[1:]:

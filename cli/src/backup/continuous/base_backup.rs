@@ -160,15 +160,15 @@ fn check_and_compress(
     partial: &PartialFile,
     point: Point,
 ) -> Result<(CheckedFile, Result<PreparedBaseBackup>)> {
-    let _progress = ProgressLine::if_slow(&format!("checking the copy of {}", archive.database()));
-    let source = BaseBackupSource::new(&partial.file).context("cannot read the copy")?;
+    let _progress = ProgressLine::if_slow(&format!("checking the base backup of {}", archive.database()));
+    let source = BaseBackupSource::new(&partial.file).context("cannot read the base backup")?;
     std::thread::scope(|scope| {
         let compress = || archive.prepare_base_backup(&source, point);
         let compressing =
             std::thread::Builder::new().spawn_scoped(scope, compress).context("cannot start a thread")?;
         let verdict = partial
             .check(JournalMode::Wal, Strictness::Lenient)
-            .reword(|problem| format!("the copy {problem}"));
+            .reword(|problem| format!("the base backup {problem}"));
         let prepared = compressing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         Ok((verdict?, prepared))
     })

@@ -775,10 +775,14 @@ impl DatabaseFollower {
         self.newest = self.newest.into_iter().chain([point]).max_by_key(Point::order);
         self.print_event(
             "copied",
-            &format!("copy of index {}: {} MB", point.index(), megabytes(digest.size())),
+            &format!(
+                "copy of index {} stored as a base backup: {} MB",
+                point.index(),
+                megabytes(digest.size())
+            ),
         );
         if let Some(unchecked) = unchecked {
-            self.print_event("unchecked", &unchecked_note("The copy", &unchecked));
+            self.print_event("unchecked", &unchecked_note("The base backup", &unchecked));
         }
         pruning::print_result(&self.context, self.stored_index(), removed);
         // There is no stream if the base backup is older than the backup's newest file. Another base backup

@@ -189,13 +189,13 @@ async fn diagnose(arguments: &StatusArguments, client: &Client) -> Result<Diagno
 }
 
 /// Advice for a node that still runs although its server was removed from the cluster.
-pub const REMOVED: &str = "Stop its node. To let it join again, rename its directory, and start it with a \
-                           new one and the other servers in --cluster or --join.";
+pub const REMOVED: &str = "Stop this node. To let it join again, rename its directory, and start it with a \
+                           new one and the other nodes in --cluster or --join.";
 
 /// Returns a sentence that lists the servers which a node knows, to show which cluster the node belongs to.
 pub fn belongs_to(view: &ServerView) -> String {
     match view.servers.iter().map(|server| &*server.address).collect::<Vec<_>>()[..] {
         [] => "It belongs to no cluster yet.".into(),
-        ref others => format!("It knows these servers: {}.", others.join(", ")),
+        ref others => format!("It knows these nodes: {}.", others.join(", ")),
     }
 }

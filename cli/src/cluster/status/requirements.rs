@@ -1,6 +1,6 @@
 //! Implements the options with which an operator tells `dqlite status` what should be running.
 //!
-//! A cluster is healthy even if its application is down, has no standby, or has not been backed up for days.
+//! A cluster is healthy even if its application is down, has no waiting instance, or has not been backed up for days.
 //! `dqlite status` cannot know by itself whether these are wanted. With the options here, each of them is a
 //! problem. A check that cannot be made, for example because there is no leader, is a problem too.
 
@@ -26,8 +26,8 @@ pub struct CheckArguments {
     /// failing, or if the holder's program has not opened the database within its --startup-time
     #[arg(long, value_name = "DATABASE,...", value_delimiter = ',', value_parser = name)]
     require_holder: Vec<String>,
-    /// Make it a problem if no checked standby waits for the application lock of one of these databases. A
-    /// checked standby is a `dqlite run --lock-for` whose path opens the database
+    /// Make it a problem if no checked instance waits for the application lock of one of these databases. A
+    /// checked instance is a `dqlite run --lock-for` whose path opens the database
     #[arg(long, value_name = "DATABASE,...", value_delimiter = ',', value_parser = name)]
     require_standby: Vec<String>,
     /// Make it a problem if a database with tables has no backup that is younger than this, for example 5m,
@@ -199,7 +199,7 @@ impl CheckArguments {
             values.standbys.insert(database.clone(), lock.checked_standbys() as u64);
             if lock.checked_standbys() == 0 {
                 let text = format!(
-                    "No checked standby waits for the lock of {database:?}. Start `dqlite run --lock-for` on \
+                    "No checked instance waits for the lock of {database:?}. Start `dqlite run --lock-for` on \
                      another machine. If it runs already, its log says why it does not wait."
                 );
                 report(FindingCode::NoStandby, text);

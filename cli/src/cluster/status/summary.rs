@@ -53,8 +53,7 @@ pub fn print(snapshot: &ClusterSnapshot, findings: &[Finding]) {
     let leader = printable(snapshot.leader().unwrap_or("none"));
     let id = snapshot.cluster_id().map(|id| format!(" Cluster id: {}", printable(id))).unwrap_or_default();
     println!("Leader: {leader}. {online} of {voters} voters answer, {} are needed.{id}\n", voters / 2 + 1);
-    let heading =
-        ["SERVER", "ID", "ROLE", "ANSWER", "ITS LEADER", "LAG", "DATA", "VERSION"].map(str::to_owned);
+    let heading = ["NODE", "ID", "ROLE", "ANSWER", "ITS LEADER", "LAG", "DATA", "VERSION"].map(str::to_owned);
     let comparison = comparison(snapshot);
     let rows = members.iter().map(|member| row(snapshot, member, &comparison));
     print!("{}", aligned([heading.to_vec()].into_iter().chain(rows)));
@@ -67,7 +66,7 @@ pub fn print(snapshot: &ClusterSnapshot, findings: &[Finding]) {
         println!("\n{}", printable(warning));
     }
     let said = explanations(snapshot).into_iter().map(|one| format!("{}: {}", one.address, one.text));
-    print_section("What the servers say", &said.collect::<Vec<_>>());
+    print_section("What the nodes say", &said.collect::<Vec<_>>());
 }
 
 /// Prints nothing if there are no `lines`.

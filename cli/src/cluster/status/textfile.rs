@@ -51,7 +51,7 @@ pub fn render(findings: &[Finding], values: &CheckedValues) -> String {
             "Whether the holders neither keep failing nor ignore the database.",
             working,
         ),
-        gauge("standbys", "Number of checked standbys that wait for the application lock.", standbys),
+        gauge("standbys", "Number of checked instances that wait for the application lock.", standbys),
         gauge("backup_recent", "Whether all backups are younger than --max-backup-age.", recent),
         gauge(
             "backup_age_seconds",

@@ -366,7 +366,7 @@ impl PageUpload<'_> {
         let fits = image.size <= TRANSACTION_PAGES_MAX;
         let shrinks = |size| size < current.size || image.header.has_auto_vacuum();
         if shrinks(next_size) && may_have_c_server(self.client).await {
-            let reason = "the database would shrink, which is not safe while a server may run C dqlite";
+            let reason = "the database would shrink, which is not safe while a node may run C dqlite";
             return Ok(if fits && !shrinks(image.size) {
                 NextCommit::Replace
             } else {

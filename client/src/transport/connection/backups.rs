@@ -48,7 +48,7 @@ impl ServerConnection {
             Ok(Response::Changes(changes)) => Ok(Some(changes)),
             answer => {
                 expect_unsupported(answer)?;
-                let text = "changes need servers of this library, and the leader runs C dqlite";
+                let text = "changes need nodes of this library, and the leader runs C dqlite";
                 Err(RoundTripError::Misuse(text.into()))
             }
         }

@@ -21,7 +21,7 @@ impl ServerConnection {
     pub(super) async fn run_batch(&mut self, parts: &[OutgoingStatement<'_>]) -> Result<(), RoundTripError> {
         self.failed_at = None;
         if !self.runs_batches() {
-            return Err(RoundTripError::Misuse("the server takes no batches".into()));
+            return Err(RoundTripError::Misuse("the node takes no batches".into()));
         }
         let encoded = parts
             .iter()

@@ -230,7 +230,7 @@ pub fn validity_warning(chain: &[CertificateDer<'_>], now_s: i64, notice_s: i64)
     let which = if position == 0 { "the certificate" } else { "the certificate of the authority" };
     let begin = &all.first()?.not_before;
     let Certificate { not_after: end, .. } = first;
-    let remedy = "replace the files on all servers and clients; a running node reads them again";
+    let remedy = "replace the files on all nodes and clients; a running node reads them again";
     match end.unix_s - now_s {
         ..0 => Some(format!("{which} has expired on {}, so new connections fail: {remedy}", end.text)),
         _ if now_s < begin.unix_s => {

@@ -164,7 +164,7 @@ async fn nodes_with_certificates_of_their_own_need_a_common_name_or_rights() {
     assert_eq!(
         connect(&host, &other).await,
         Ok(Access::Dump.into()),
-        "the server has the host that was dialed"
+        "the node has the host that was dialed"
     );
 }
 

@@ -181,9 +181,9 @@ impl Trust {
         let names = parsed.valid_dns_names().collect::<Vec<_>>().join(", ");
         let cause = format!(
             "{NO_RIGHTS} (DNS names: {names}). Give one of them rights with --allow NAME=RIGHTS, or with \
-             such a line in the file .rights beside the certificate of this node. A server needs NAME=admin"
+             such a line in the file .rights beside the certificate of this node. A node needs NAME=admin"
         );
-        self.refusals.warn("a client or server", &cause);
+        self.refusals.warn("a client or node", &cause);
     }
 }
 

@@ -37,8 +37,8 @@ pub fn record(directory: &Path, id: ServerId, original: &str) -> String {
     let mark = directory.join(CLONE_MARK);
     let original = original.escape_debug();
     let text = format!(
-        "a copy: server {id} runs at {original} with another directory, so the one in {} takes no part in \
-         the cluster. To add a server, start it with a new directory. To use the data as a cluster of its \
+        "a copy: node {id} runs at {original} with another directory, so the one in {} takes no part in \
+         the cluster. To add a node, start it with a new directory. To use the data as a cluster of its \
          own, run 'dqlite recover --copy'. To let this one take the place of the other, stop that for good \
          and remove the marker file {}. That loses the writes since the copy was made, unless the other \
          voters are a majority and have a leader",

@@ -169,7 +169,7 @@ fn occupied_at_start(directory: &Path, own: &PeerIdentity, former: &str) -> Stri
     let directory = directory.display();
     let former = former.escape_debug();
     format!(
-        "server {id} cannot move: a process at {former} may be this server with another directory. If it is, \
+        "node {id} cannot move: a process at {former} may be this node with another directory. If it is, \
          stop one of the two processes. Otherwise stop that process, or run 'dqlite recover --from \
          {directory} --server {id}@{}'",
         own.address
@@ -180,7 +180,7 @@ fn occupied_at_start(directory: &Path, own: &PeerIdentity, former: &str) -> Stri
 /// old `address` may be the original.
 fn occupied(id: ServerId, address: &str) -> String {
     format!(
-        "server {id} cannot move: a process at {} may be this server with another directory. If it is, stop \
+        "node {id} cannot move: a process at {} may be this node with another directory. If it is, stop \
          one of the two processes. Otherwise stop that process, or see 'dqlite move --help'",
         address.escape_debug()
     )
@@ -190,10 +190,10 @@ fn occupied(id: ServerId, address: &str) -> String {
 /// server is on the node's list.
 fn outside(directory: &Path, address: &str) -> String {
     format!(
-        "this server takes no part: its cluster runs at {}, and its list of servers names none that runs \
+        "this node takes no part: its cluster runs at {}, and its list of nodes names none that runs \
          there. If it has moved, add that address to the list. If its directory is a copy for another \
          cluster, stop it and run 'dqlite recover --copy'. If the cluster at that address is gone for good, \
-         stop this server and remove the marker file {}",
+         stop this node and remove the marker file {}",
         address.escape_debug(),
         directory.join(WAITING_CLONE_MARK).display()
     )
@@ -419,7 +419,7 @@ impl AddressChangeTask {
                 let id = own.id;
                 let recorded =
                     tokio::task::spawn_blocking(move || clone_marker::record(&directory, id, &original));
-                let text = recorded.await.unwrap_or_else(|_| "a copy: another node is this server".into());
+                let text = recorded.await.unwrap_or_else(|_| "a copy: another node runs with this id".into());
                 // Most users of the C API have logging off, and would otherwise learn the reason only when
                 // they stop the node.
                 if !tracing::enabled!(tracing::Level::ERROR) {
@@ -441,7 +441,7 @@ impl AddressChangeTask {
             SelfCheck::Alone => {
                 let grace = GRACE.min(Duration::from_millis(self.shared.records.view().election_timeout_ms));
                 if progress.doubted_at.elapsed() >= grace {
-                    let text = format!("this server takes part at its new address {}", own.address);
+                    let text = format!("this node takes part at its new address {}", own.address);
                     self.shared.records.journal.info(text);
                     admissions.clear();
                 }
@@ -475,7 +475,7 @@ impl AddressChangeTask {
             }
             AddressVerdict::Pending => return None,
             AddressVerdict::Cloned(original) => {
-                let text = format!("the node at {address} is ignored: server {id} runs at {original}");
+                let text = format!("the node at {address} is ignored: node {id} runs at {original}");
                 probe(&self.shared.connect, &server.address, Some(&PeerIdentity { id, address: original }))
                     .await;
                 text
@@ -484,14 +484,14 @@ impl AddressChangeTask {
                 format!("the node {id} at {address} is ignored: it has another cluster")
             }
             AddressVerdict::LeftOut => format!(
-                "the node {id} at {address} is ignored: it is no server of this cluster. If a recovery has \
-                 left it out, it can join with a new directory. If this server is a copy for another use, \
+                "the node {id} at {address} is ignored: it is no node of this cluster. If a recovery has \
+                 left it out, it can join with a new directory. If this node is a copy for another use, \
                  stop this one and run 'dqlite recover --copy'"
             ),
             AddressVerdict::Occupied => occupied(id, old.unwrap_or_default()),
             AddressVerdict::MajorityMissing => format!(
-                "server {id} cannot move to {address}: most voters cannot be reached, and they may still be \
-                 working with another copy of this server. Start the missing voters, or if they are down, \
+                "node {id} cannot move to {address}: most voters cannot be reached, and they may still be \
+                 working with another copy of this node. Start the missing voters, or if they are down, \
                  run 'dqlite move --force'"
             ),
         };
@@ -528,7 +528,7 @@ impl AddressChangeTask {
             admissions.remove_claim(server);
             let id = server.id;
             let address = server.address.escape_debug();
-            self.shared.records.journal.info(format!("server {id} has moved to {address}"));
+            self.shared.records.journal.info(format!("node {id} has moved to {address}"));
         }
         if !recorded.is_empty() {
             let change = MembershipChange::ChangeAddresses { servers: recorded };

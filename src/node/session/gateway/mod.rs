@@ -888,7 +888,7 @@ impl GatewaySession {
         record: Option<IdRecord>,
     ) -> Result<(), Closed> {
         if server.address.len() > SERVER_ADDRESS_MAX {
-            tracing::debug!(id = server.id, "connection closed: the address of the server is too long");
+            tracing::debug!(id = server.id, "connection closed: the address of the node is too long");
             return Err(Closed);
         }
         let Ok(address) = String::from_utf8(server.address.to_vec()) else { return Err(Closed) };

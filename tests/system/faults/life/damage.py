@@ -20,7 +20,7 @@ KINDS = {
     "hint": ("committed|term-starts|newest-configuration", None),
     "cluster id": ("cluster-id", 0),
     "identity": (r"info\.yaml", 0),
-    "list of servers": (r"cluster\.yaml", 0),
+    "list of nodes": (r"cluster\.yaml", 0),
     PAGE_CACHE: (PAGE_CACHE, 0),
     PAGE_INDEX: (PAGE_INDEX, 0),
     "any file": (f"(?!removed-|dropped-|{PAGE_CACHE}).+", None),

@@ -404,7 +404,7 @@ impl WriterLeaseState {
         }
         eprintln!(
             "The S3 server supports no conditional writes ({error}). If two backups start in this \
-             destination at the same moment, they detect the conflict only after some seconds"
+             location at the same moment, they detect the conflict only after some seconds"
         );
         self.has_conditions = false;
         self.write(found)

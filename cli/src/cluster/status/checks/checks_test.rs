@@ -172,7 +172,7 @@ fn a_disagreement_is_described_with_the_lag_that_causes_it() {
         view(s, 2).servers[0].role = Role::Spare;
         s.nodes[0].servers[2].lag = Some(7);
     });
-    let expected = "s:2 lacks 7 entries, and has another list of servers: without s:0, s:1 is a spare there.";
+    let expected = "s:2 lacks 7 entries, and has another list of nodes: without s:0, s:1 is a spare there.";
     assert_eq!(found[0].text, expected);
 }
 

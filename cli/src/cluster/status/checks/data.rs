@@ -83,6 +83,6 @@ pub fn different_extensions(snapshot: &ClusterSnapshot, findings: &mut Vec<Findi
         .map(|(address, names)| format!("{address} has {}", if names.is_empty() { "none" } else { names }));
     let each = each.collect::<Vec<_>>().join("; ");
     let text =
-        format!("The servers have different SQLite extensions, so SQL may fail with another leader: {each}");
+        format!("The nodes have different SQLite extensions, so SQL may fail with another leader: {each}");
     findings.push(Finding::new(FindingCode::ExtensionsDiffer, text));
 }

@@ -1,7 +1,7 @@
 //! Warns if the loss of one failure domain would stop the cluster.
 //!
 //! For example, an operator has made three servers of one zone the voters, and the servers of the other zones
-//! stand-bys. All servers answer, but the cluster would not survive the loss of that zone.
+//! stand-bys. All servers answer, but the cluster would not survive the loss of that domain.
 //!
 //! The finding is a warning and not a problem, so it does not change the exit code. A rolling restart waits
 //! for the exit code 0, and would never continue in a cluster that has only two zones.
@@ -35,26 +35,26 @@ pub fn quorum_in_one_domain(snapshot: &ClusterSnapshot, findings: &mut Vec<Findi
     let inside = voters.iter().filter(|voter| domain_of(voter) == Some(domain));
     let inside: Vec<&str> = inside.map(|voter| &*voter.server.address).collect();
     let mut text = format!(
-        "Failure domain {domain} holds the quorum: it has {} of {} voters ({}), so the loss of that zone \
+        "Failure domain {domain} holds the quorum: it has {} of {} voters ({}), so the loss of that domain \
          would stop the cluster. ",
         inside.len(),
         voters.len(),
         inside.join(", ")
     );
     if domain == 0 {
-        text += "Servers without --failure-domain are in domain 0. ";
+        text += "Nodes without --failure-domain are in domain 0. ";
     }
     let online = members.iter().filter(|member| member.view().is_some());
     let available: BTreeSet<u64> = online.filter_map(domain_of).collect();
     if available.len() < 3 {
         text += &format!(
-            "Run servers in at least 3 failure domains; those that answer are in {}.",
+            "Run nodes in at least 3 failure domains; those that answer are in {}.",
             available.len()
         );
     } else {
         text += &format!(
             "Each domain must have fewer than half of the voters. Role management moves the votes \
-             automatically if the other domains have enough servers. If role management is off, see: {} \
+             automatically if the other domains have enough nodes. If role management is off, see: {} \
              assign --help",
             program_name()
         );

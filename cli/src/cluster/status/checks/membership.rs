@@ -16,13 +16,13 @@ pub fn several_clusters(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>)
     let text = if survey.clusters[1..].iter().all(|cluster| cluster.is_left_out) {
         format!(
             "{split} Clients use the first cluster if they can reach it. That cluster lacks any writes made \
-             on the servers that its recovery left out. Add those servers to the first cluster with `dqlite \
+             on the nodes that its recovery left out. Add those nodes to the first cluster with `dqlite \
              add`. They then rejoin it and set aside their own writes. \"Lost commits\" in \
              docs/guide/recovery.md shows how to read those writes."
         )
     } else {
         format!(
-            "{split} What is written to one cluster is not in the other. Clients that name these servers \
+            "{split} What is written to one cluster is not in the other. Clients that name these nodes \
              follow {}. If you want both clusters, give each client the addresses of only one. Otherwise \
              save the databases of the unwanted cluster with `{} backup`, stop its nodes, rename their data \
              directories, and let the nodes join with empty directories.",
@@ -55,7 +55,7 @@ pub fn leader(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) {
         "There is no leader, and too few voters have disk space to form a quorum.".into()
     } else {
         "There is no leader, although enough voters answer. An election takes some seconds: ask again. If \
-         this does not end, the servers cannot reach one another."
+         this does not end, the nodes cannot reach one another."
             .into()
     };
     findings.push(Finding::new(FindingCode::NoLeader, text));
@@ -72,9 +72,9 @@ fn missing_commits(snapshot: &ClusterSnapshot) -> Option<Finding> {
     }
     let program = program_name();
     let text = format!(
-        "Acknowledged writes are missing: most voters have lost entries, and no server has all that were \
+        "Acknowledged writes are missing: most voters have lost entries, and no node has all that were \
          committed. The cluster elects no leader, and waiting does not help. To continue without those \
-         writes, stop all servers, and run `{program} recover` with the directories of all servers. If a \
+         writes, stop all nodes, and run `{program} recover` with the directories of all nodes. If a \
          backup is newer, restore it instead. See \"Most voters have lost entries\" in \
          docs/reference/cluster.md."
     );
@@ -106,9 +106,9 @@ fn lost_majority(snapshot: &ClusterSnapshot) -> Option<Finding> {
     let text = format!(
         "The majority is lost: {} of {} voters give no votes, because their directories are new, copied or \
          damaged ({}). Nothing can be committed. If those directories are copied or damaged, start all \
-         voters and stand-bys: within a minute they elect the server with the most complete log, or say here \
-         why they cannot. If a directory was empty or a server is gone, waiting does not help. Then stop all \
-         servers, and run `{program} recover` with every directory that has data: it takes the newest. See \
+         voters and stand-bys: within a minute they elect the node with the most complete log, or say here \
+         why they cannot. If a directory was empty or a node is gone, waiting does not help. Then stop all \
+         nodes, and run `{program} recover` with every directory that has data: it takes the newest. See \
          `{program} recover --help`.",
         new.len(),
         all.len(),
@@ -156,7 +156,7 @@ fn first_cause(snapshot: &ClusterSnapshot, member: &SurveyedMember) -> Option<Fi
     }
     if view.servers.is_empty() {
         let text = format!(
-            "{address} knows no servers. It waits for the data of the cluster, or its node was created with \
+            "{address} knows no nodes. It waits for the data of the cluster, or was created with \
              another id than {id}."
         );
         return found(FindingCode::NoMemberList, text);
@@ -191,7 +191,7 @@ fn full_disk(server: &Server, leader: Option<&Server>) -> Finding {
 fn disagreement(snapshot: &ClusterSnapshot, view: &ServerView, role: Role) -> Option<String> {
     let list = snapshot.survey.servers();
     if view.servers != list {
-        return Some(format!("has another list of servers: {}", differences(&view.servers, &list)));
+        return Some(format!("has another list of nodes: {}", differences(&view.servers, &list)));
     }
     let leader = snapshot.survey.leader.as_ref()?;
     match &view.leader {
@@ -236,7 +236,7 @@ pub fn outsiders(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) {
             Finding::new(FindingCode::NotMember, text)
         } else if let Some(Server { id, address: old, .. }) = own.and_then(|own| member_with(own.id)) {
             let text = format!(
-                "{address} runs as server {id}, but the cluster has recorded that server at {old}. Either \
+                "{address} runs as node {id}, but the cluster has recorded that node at {old}. Either \
                  the node is changing its address, or its data directory is a copy. The node's log messages \
                  say which. See also: {} move --help",
                 program_name()
@@ -268,7 +268,7 @@ fn foreign_node(Foreign { address, cluster, is_left_out }: &Foreign) -> Finding 
         "{address} has the directory of another cluster{id}, and does not count for this one. Start the node \
          with the correct data directory, or rename the wrong directory and let the node join with an empty \
          one. If the address now belongs to the other cluster, leave that node alone, and start this \
-         cluster's server at another address."
+         cluster's node at another address."
     );
     Finding::new(FindingCode::OtherCluster, text).at(address)
 }

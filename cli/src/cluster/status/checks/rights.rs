@@ -34,13 +34,13 @@ pub fn different_rights(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>)
     // equal options look different, and the options are reported only if the files agree.
     let text = if let Some(places) = differences(snapshot, |status| &status.rights_digest) {
         format!(
-            "The servers have different files of rights, so a client's rights can change when another leader \
-             is elected. Copy the correct rights file to all servers. One is at {places}."
+            "The nodes have different files of rights, so a client's rights can change when another leader \
+             is elected. Copy the correct rights file to all nodes. One is at {places}."
         )
     } else if let Some(places) = differences(snapshot, |status| &status.allow_digest) {
         format!(
-            "The servers give different rights with --allow, so a client's rights can change when another \
-             leader is elected. Start all servers with the same options, or list those clients in the rights \
+            "The nodes give different rights with --allow, so a client's rights can change when another \
+             leader is elected. Start all nodes with the same options, or list those clients in the rights \
              file, which needs no restart. One set is at {places}."
         )
     } else {
@@ -69,7 +69,7 @@ pub fn uncopied_file(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) {
     let is_in_use = snapshot.nodes.iter().any(|node| node.status.rights_digest.as_ref() == Some(digest));
     if !is_in_use && !snapshot.nodes.is_empty() {
         let text = format!(
-            "No server has the rights that {} has on this machine. To apply these rights, copy the file to \
+            "No node has the rights that {} has on this machine. To apply these rights, copy the file to \
              every node, next to the node's certificate.",
             path.display()
         );

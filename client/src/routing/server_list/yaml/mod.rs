@@ -72,7 +72,7 @@ pub fn servers_text(servers: &[Server]) -> String {
 pub fn read_server(path: &Path) -> Result<Option<Server>, FileError> {
     read(path, |text| match syntax::parse(text)?.entries.as_slice() {
         [entry] => identified(entry),
-        _ => Err((1, "expected one server")),
+        _ => Err((1, "expected one node")),
     })
 }
 
@@ -132,12 +132,11 @@ fn parse_configuration(text: &str) -> Result<Vec<Server>, YamlProblem> {
         let server = identified(entry)?;
         let other = entry.fields.iter().find(|field| !KEYS.contains(&&*field.key));
         match (field(entry, "Role"), other) {
-            (None, Some(other)) => Err((
-                other.line,
-                "the key is unknown, and the server has no \"Role\", so it would be a voter",
-            )),
+            (None, Some(other)) => {
+                Err((other.line, "the key is unknown, and the node has no \"Role\", so it would be a voter"))
+            }
             (None, None) if has_roles => {
-                Err((entry.line, "unlike others, the server has no \"Role\": 0 voter, 1 stand-by or 2 spare"))
+                Err((entry.line, "unlike others, the node has no \"Role\": 0 voter, 1 stand-by or 2 spare"))
             }
             _ => Ok(server),
         }
@@ -156,15 +155,14 @@ fn identified(entry: &YamlEntry) -> Result<Server, YamlProblem> {
             return Err((wrong.line, "the keys are ID, Address and Role, with exactly these capitals"));
         }
         if let Some(second) = spellings.nth(1) {
-            let problem =
-                "the server has this key twice: a dash is missing, or lines of another one are left";
+            let problem = "the node has this key twice: a dash is missing, or lines of another one are left";
             return Err((second.line, problem));
         }
     }
     match (server(entry)?, field(entry, "ID")) {
-        (_, None) => Err((entry.line, "the server has no \"ID\"")),
+        (_, None) => Err((entry.line, "the node has no \"ID\"")),
         (Server { id: 0, .. }, Some(id)) => {
-            Err((id.line, "no server has the id 0: `dqlite check DIR` prints the ids of a cluster"))
+            Err((id.line, "no node has the id 0: `dqlite check DIR` prints the ids of a cluster"))
         }
         (server, _) => Ok(server),
     }
@@ -191,7 +189,7 @@ fn server(entry: &YamlEntry) -> Result<Server, YamlProblem> {
         }
     }
     if server.address.is_empty() {
-        return Err((entry.line, "the server has no \"Address: HOST:PORT\""));
+        return Err((entry.line, "the node has no \"Address: HOST:PORT\""));
     }
     Ok(server)
 }

@@ -74,7 +74,7 @@ impl<'a> Parser<'a> {
                 self.take_until(|c| c == '\n');
             } else if self.take_word("-") {
                 if !has_dash && !self.document.entries.is_empty() {
-                    self.doubt("the lines above belong to no server: a dash is missing before them");
+                    self.doubt("the lines above belong to no node: a dash is missing before them");
                 }
                 has_dash = true;
                 self.begin_entry();
@@ -133,7 +133,7 @@ impl<'a> Parser<'a> {
 
     fn mapping_in_braces(&mut self) -> Result<(), &'static str> {
         if !self.take("{") {
-            return Err("expected a server in braces, as in {ID: 1, Address: \"10.0.0.1:9001\", Role: 0}");
+            return Err("expected a node in braces, as in {ID: 1, Address: \"10.0.0.1:9001\", Role: 0}");
         }
         self.items("}", |parser| {
             let line = parser.line;
