@@ -48,7 +48,7 @@ rows=$(shell "$ROWS")
 run_page "Back up to a file"
 expect "the rows of the dump" "$(sqlite3 "$WORK/shop-copy.db" "$ROWS")" "$rows"
 
-service=$(snippets docs/guide/backup.md sh "Run a backup yourself" | sed -e "s/ shop / demo /" -e "s|shop-backup|$WORK/&|")
+service=$(snippets docs/guide/backup.md sh "Back up one database" | sed -e "s/ shop / demo /" -e "s|shop-backup|$WORK/&|")
 start continuous sh -c "exec $service"
 continuous=$PID
 eventually "the first copy" 1 eval 'ls "$WORK/shop-backup" | grep -c "^copy-.*lz4$"'
@@ -57,7 +57,7 @@ with_library 20 dqlite restore --from-backup "$WORK/shop-backup" --at now --to-f
 expect "the rows of the backup of one database" "$(sqlite3 "$WORK/alone.db" "$ROWS")" "$rows"
 
 BACKUP=$WORK/cluster-backup
-service=$(snippets docs/guide/backup.md sh "All databases" | sed "s|cluster-backup|$BACKUP|")
+service=$(snippets docs/guide/backup.md sh "Back up" | sed "s|cluster-backup|$BACKUP|")
 start all sh -c "exec $service"
 continuous=$PID
 eventually "the first copy of all" 1 eval 'ls "$BACKUP/demo" | grep -c "^copy-.*lz4$"'

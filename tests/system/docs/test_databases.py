@@ -88,8 +88,7 @@ def test_a_mistake_is_undone_from_a_bucket(shop, key, minio, run, work, free_add
 
 def test_a_mistake_is_found_and_undone(shop, key, run, stage, work):
     """The backup is like that of the Ansible role. The directory `far` stands for its machine."""
-    fetch = blocks("Get the backup", "docs/guide/undo.md")["sh"]
-    assert fetch == blocks("Get access to the backup", "docs/guide/backup.md")["sh"]
+    fetch = blocks("Get access to the backup", "docs/guide/backup.md")["sh"]
     fetch = fetch.replace("ssh admin@10.0.0.12 sudo tar -C /var/lib/dqlite-backup", "tar -C far")
     assert "ssh" not in fetch
 
