@@ -87,7 +87,7 @@ pub mod extensions {
 /// with which the command checks that cluster.
 pub mod link_files {
     pub use crate::client::link_file::*;
-    pub use crate::client::link_marker::{LinkMarker, directory_inode};
+    pub use crate::client::link_marker::{LinkMarker, directory_creation_s, directory_inode};
     pub use crate::client::link_report::LinkReport;
     pub use crate::client::link_target::{HiddenLinkFile, Link};
     pub use crate::client::local_files::{LOCAL_RULES_VARIABLE, LocalFileRules, local_file_remedies};

@@ -62,6 +62,9 @@ pub const ORIGINAL: &str = "_original";
 /// After the whole directory is moved or mounted elsewhere, the link file is no longer at the path in
 /// [`ORIGINAL`], and would look like a copy. The unchanged inode number shows that it is still the original.
 pub const DIRECTORY: &str = "_directory";
+/// Parameter beside [`DIRECTORY`], with the creation time of that directory in seconds, if the file system
+/// has one. The roots of different volumes usually have the same inode number.
+pub const CREATED: &str = "_created";
 /// Parameter that says what happens when an application opens a copy of the link file: `warn` or `refuse`.
 /// Without the parameter, a copy is read-only.
 pub const COPIES: &str = "copies";

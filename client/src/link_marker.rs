@@ -24,6 +24,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use crate::link_file::{DIRECTORY, ORIGINAL, Uri, record_path};
 
@@ -74,6 +75,11 @@ impl LinkMarker {
     pub fn mount_point(&self) -> Option<&str> {
         self.0.parameter(MOUNT)
     }
+}
+
+/// Returns the creation time of the directory that contains the absolute path `link`, in seconds since 1970.
+pub fn directory_creation_s(link: &Path) -> Option<u64> {
+    Some(link.parent()?.metadata().ok()?.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_secs())
 }
 
 /// Returns the inode number of the directory that contains the absolute path `link`.

@@ -32,8 +32,10 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
-use crate::link_file::{COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Typo, Uri, has_stray_edge, record_path};
-use crate::link_marker::{LinkMarker, directory_inode};
+use crate::link_file::{
+    COPIES, CREATED, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Typo, Uri, has_stray_edge, record_path,
+};
+use crate::link_marker::{LinkMarker, directory_creation_s, directory_inode};
 use crate::main_file::codes::READONLY_DBMOVED;
 use crate::main_file::{Error, PAGE_SIZE, error};
 
@@ -158,9 +160,10 @@ impl HiddenLinkFile {
         }
         match content.and_then(|content| Uri::from_link(&content)) {
             Ok(mut uri) => {
-                let directory_inode = uri.parameter(DIRECTORY).and_then(|inode| inode.parse().ok());
-                uri.parameters.retain(|(name, _)| name != DIRECTORY);
-                HiddenLinkFile::Record(LinkRecord { uri, directory_inode })
+                let [directory_inode, created_s] =
+                    [DIRECTORY, CREATED].map(|name| uri.parameter(name)?.parse().ok());
+                uri.parameters.retain(|(name, _)| name != DIRECTORY && name != CREATED);
+                HiddenLinkFile::Record(LinkRecord { uri, directory_inode, created_s })
             }
             Err(reason) => HiddenLinkFile::Unreadable(format!(
                 "its link is gone, and the record {} cannot be read ({reason}): repeat `dqlite link`",
@@ -175,19 +178,23 @@ impl HiddenLinkFile {
 pub struct LinkRecord {
     /// The URI of the link.
     uri: Uri,
-    /// Inode number of the directory in which the link was created.
+    /// Inode number and creation time of the directory in which the link was created.
     directory_inode: Option<u64>,
+    created_s: Option<u64>,
 }
 
 impl LinkRecord {
     /// Whether the link that was created at `original` is at `link` because its directory was moved or
     /// mounted elsewhere, rather than because the link was copied.
     ///
-    /// In both cases the link is not at the path that it names. But a directory keeps its inode number when
-    /// it is moved, and the record contains the inode number of the directory in which the link was created.
+    /// In both cases the link is not at the path that it names. But a directory keeps its inode number and
+    /// creation time when it is moved, and the record has those of the directory where the link was created.
     fn has_moved_with(&self, original: &str, link: &Path) -> bool {
         let inode = directory_inode(link);
-        self.uri.parameter(ORIGINAL) == Some(original) && inode.is_some() && inode == self.directory_inode
+        self.uri.parameter(ORIGINAL) == Some(original)
+            && inode.is_some()
+            && inode == self.directory_inode
+            && self.created_s.zip(directory_creation_s(link)).is_none_or(|(recorded, own)| recorded == own)
     }
 
     /// Returns the name of the database to which the link leads.

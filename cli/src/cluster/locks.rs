@@ -168,7 +168,13 @@ impl RunLockStatus {
 
     /// Returns whether the holder's application should have opened the database by now, and has not.
     pub fn is_database_unopened(&self) -> bool {
-        self.application.is_some_and(|state| state.needs_database && !state.starting && !state.opened)
+        self.application
+            .is_some_and(|state| state.needs_database && state.started && !state.starting && !state.opened)
+    }
+
+    /// Returns whether the holder's `--before-start` has run for longer than its start-up time.
+    pub fn is_start_overdue(&self) -> bool {
+        self.application.is_some_and(|state| !state.started && !state.starting)
     }
 
     /// Returns the holder, unless the lock is free or has expired.
@@ -190,7 +196,10 @@ impl fmt::Display for RunLockStatus {
             Some(holder) => write!(f, "is held by {holder}.")?,
             None => write!(f, "is free.")?,
         }
-        if self.application.is_some_and(|state| state.healthy == Some(false) && !state.starting) {
+        if self
+            .application
+            .is_some_and(|state| state.healthy == Some(false) && state.started && !state.starting)
+        {
             write!(f, " Its health check fails.")?;
         }
         if let Some(failure) = self.repeated_failure() {

@@ -20,7 +20,9 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf, absolute};
 
 use anyhow::{Context, Result, bail};
-use dqlite::tooling::link_files::{DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Uri, record_path};
+use dqlite::tooling::link_files::{
+    CREATED, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Uri, directory_creation_s, record_path,
+};
 use tempfile::NamedTempFile;
 
 use super::access::FileAccess;
@@ -67,6 +69,9 @@ impl PreparedLink {
         let link = write(&directory, uri, replaced)?;
         let mut recorded = uri.clone();
         recorded.set(DIRECTORY, &directory.metadata()?.ino().to_string());
+        if let Some(seconds) = directory_creation_s(&path) {
+            recorded.set(CREATED, &seconds.to_string());
+        }
         let record = write(&directory, &recorded, replaced)?;
         Ok(PreparedLink { path, link, record, replaces: replaced.is_some() })
     }

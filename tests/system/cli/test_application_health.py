@@ -103,6 +103,14 @@ def test_a_stop_during_the_preparation_starts_nothing_and_is_no_failure(cluster,
     assert cluster.query("SELECT name FROM sqlite_master WHERE name = 'failures'", LOCK) == []
 
 
+def test_a_preparation_that_outlasts_the_start_up_time_is_a_problem_until_it_ends(run, stage, status, work):
+    migration = "--before-start=until test -e migrated; do sleep 0.1; done"
+    run.start(stage.program, *RUN, migration, "--startup-time=1s", "--", *OPENS, cwd=work)
+    wait_for("the problem", lambda: status()[0] == {"holder_failing"})
+    (work / "migrated").touch()
+    wait_for("its end", lambda: not status()[0])
+
+
 def test_holders_that_keep_failing_are_a_problem_until_one_works(dqlite, run, stage, status, work):
     for _ in range(3):
         dqlite(*RUN, "--", "sh", "-c", "exit 4", code=4)

@@ -110,7 +110,8 @@ def test_a_program_with_sqlite_built_in_is_killed_for_commits_but_not_for_backup
     def locked(source, code):
         source = PRELUDE + f"db = connect('cache.db'); db.execute('PRAGMA journal_mode = {journal}')\n" + source
         program = *UNLOADED, sys.executable, "-S", "-c", source
-        script = 'sqlite3 app.db .tables; exec "$@"'
+        # A helper that has our extension must not make the file count as guarded for ever.
+        script = 'sqlite3 app.db .tables; sqlite3 cache.db .tables; exec "$@"'
         return dqlite("run", "--lock-for=app.db", "--", "sh", "-c", script, "sh", *program, code=code)
 
     backups = """

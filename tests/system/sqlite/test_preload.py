@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import shutil
 import sqlite3
 import subprocess
@@ -149,6 +150,19 @@ def test_a_copy_reads_and_cannot_write_until_it_is_linked(files):
     assert refusal.returncode == 1 and "is a copy of the link" in refusal.stderr
     link("staging/db")
     assert (insert("staging/db"), rows()) == ("", 3)
+
+
+def test_a_directory_that_only_has_the_same_inode_number_holds_a_copy(files):
+    """As the root of another volume has."""
+    os.mkdir("site")
+    link("site/db")
+    os.rename("site", "volume")
+    record = Path("volume/.db.dqlite")
+    text, count = re.subn(r"_created=\d+", "_created=1", record.read_text())
+    if not count:
+        pytest.skip("this file system has no creation times")
+    record.write_text(text)
+    assert python('show(connect("volume/db"), "DELETE FROM t")')[0] == "SQLITE_READONLY\n"
 
 
 def test_other_paths_of_a_link_are_no_copies(files):

@@ -48,6 +48,11 @@ def test_a_program_is_ended_before_it_writes_to_the_file(dqlite, servers, locked
     locked("write()", code=0)
 
 
+def test_a_program_that_replaces_its_link_and_exits_at_once_does_not_succeed(dqlite, servers, locked):
+    dqlite("link", "-s", servers, "app", "app.db")
+    assert "was replaced" in locked(f"{SWAP}; os._exit(0)")
+
+
 def test_a_link_without_a_link_marker_is_watched_and_remembered(servers, locked, work):
     (work / "app.db").write_text(f"file:app?vfs=dqlite&servers={servers}")
     assert "was replaced" in locked(f"{SWAP}; signal.pause()")

@@ -1,6 +1,6 @@
 //! Implements the options with which an operator tells `dqlite status` what should be running.
 //!
-//! A cluster is healthy even if its application is down, has no waiting instance, or has not been backed up for days.
+//! A cluster is healthy even if its application is down, cannot fail over, or has no recent backup.
 //! `dqlite status` cannot know by itself whether these are wanted. With the options here, each of them is a
 //! problem. A check that cannot be made, for example because there is no leader, is a problem too.
 
@@ -177,12 +177,19 @@ impl CheckArguments {
                 report(FindingCode::NoHolder, text);
             }
             let failure = lock.repeated_failure();
-            let is_working = failure.is_none() && !lock.is_database_unopened();
+            let is_working = failure.is_none() && !lock.is_database_unopened() && !lock.is_start_overdue();
             values.application_working.insert(database.clone(), is_working.into());
             if let Some(failure) = failure {
                 let text = format!(
                     "The application of {database:?} keeps failing. {failure} Read the log of its \
                      `dqlite run`."
+                );
+                report(FindingCode::HolderFailing, text);
+            }
+            if lock.is_start_overdue() {
+                let text = format!(
+                    "The application of {database:?} has not started, because --before-start is still \
+                     running after the start-up time. Read the log of its `dqlite run`."
                 );
                 report(FindingCode::HolderFailing, text);
             }
@@ -199,8 +206,8 @@ impl CheckArguments {
             values.standbys.insert(database.clone(), lock.checked_standbys() as u64);
             if lock.checked_standbys() == 0 {
                 let text = format!(
-                    "No checked instance waits for the lock of {database:?}. Start `dqlite run --lock-for` on \
-                     another machine. If it runs already, its log says why it does not wait."
+                    "No checked instance waits for the lock of {database:?}. Start `dqlite run --lock-for` \
+                     on another machine. If it runs already, its log says why it does not wait."
                 );
                 report(FindingCode::NoStandby, text);
             }

@@ -1,6 +1,6 @@
 //! Checks whether the application of `dqlite run --lock` works, and records that for `dqlite status`.
 //!
-//! A holder renews its lock whatever its application does. An application that hangs would keep the standby
+//! A holder renews its lock whatever its application does. An application that hangs would keep the others
 //! waiting, and one that crashes on every machine would look like a series of successful failovers.
 //!
 //! So the holder runs the command of `--health`, and gives up the lock if that keeps failing. It also keeps
@@ -20,7 +20,7 @@
 //! # The pause
 //!
 //! If both instances are sick, they must not pass the lock back and forth quickly. So after a failure of
-//! `--health` or `--before-start`, the row in `failures` also has a pause. A standby that was waiting already
+//! `--health` or `--before-start`, the row in `failures` also has a pause. An instance that was waiting
 //! takes over at once. But a process that starts during the pause, as the failed instance does when its
 //! service manager restarts it, takes the lock only after the pause.
 
@@ -107,7 +107,8 @@ impl<'a> HealthWatch<'a> {
     /// Notes the start of the application, and then waits until its check has failed for `--health-timeout`.
     /// Returns the reason for the user. An application that `is_stopping` is left to end by itself.
     pub async fn failure(&self, is_stopping: impl Fn() -> bool) -> String {
-        self.started_at.set(Some(now()));
+        let started_at = now();
+        self.started_at.set(Some(started_at));
         let Some(command) = &self.settings.health else {
             self.works_since.set(Some(now()));
             return pending().await;
@@ -117,7 +118,7 @@ impl<'a> HealthWatch<'a> {
         loop {
             let has_worked = self.works_since.get().is_some();
             sleep(if has_worked { limit / 6 } else { FIRST_CHECK_PERIOD.min(limit / 6) }).await;
-            let is_starting = self.is_starting();
+            let is_starting = self.is_starting(started_at);
             let checked = self.check(command, limit / 3, is_starting).await;
             self.has_passed_last_check.set(checked.is_ok());
             let Err(problem) = checked else {
@@ -145,8 +146,10 @@ impl<'a> HealthWatch<'a> {
         }
     }
 
-    fn is_starting(&self) -> bool {
-        self.started_at.get().is_none_or(|start| now() - start < self.settings.startup_time)
+    /// Returns whether `--startup-time` is still running. Until the application starts, it counts from
+    /// `locked_at`, so that `dqlite status` notices a `--before-start` that hangs.
+    fn is_starting(&self, locked_at: Time) -> bool {
+        now() - self.started_at.get().unwrap_or(locked_at) < self.settings.startup_time
     }
 
     /// Runs the check once, for at most `limit`. Fails with a phrase that says what the check has done.
@@ -192,6 +195,7 @@ impl<'a> HealthWatch<'a> {
     /// Keeps the tables up to date while this process holds the lock. `has_opened` says whether the
     /// application has opened the locked database. Never completes.
     pub async fn publish(&self, has_opened: impl Fn() -> bool) -> Infallible {
+        let locked_at = now();
         let mut published = None;
         let mut probation = None;
         let mut has_forgotten = false;
@@ -199,7 +203,7 @@ impl<'a> HealthWatch<'a> {
             let state = ApplicationState {
                 needs_database: self.needs_database,
                 started: self.started_at.get().is_some(),
-                starting: self.is_starting(),
+                starting: self.is_starting(locked_at),
                 opened: has_opened(),
                 healthy: self.settings.health.as_ref().map(|_| self.has_passed_last_check.get()),
             };

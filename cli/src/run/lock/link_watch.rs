@@ -151,18 +151,15 @@ impl LinkWatch {
         failures.recv().await.expect("this function keeps a sender")
     }
 
-    /// Checks the links once more after the application has ended, and returns a warning if one was replaced.
+    /// Checks the files once more after the application has ended, and returns why it would have been killed.
     /// Applications that restore a backup often exit at once, in order to be restarted.
-    pub fn final_warning(&self) -> Option<String> {
+    pub fn final_failure(&self) -> Option<String> {
         if let Some(_receiving) = self.receiving.try_lock_for(FINAL_WAIT) {
             self.process_reports();
         }
-        self.replaced_link().map(|path| explain(&path))
-    }
-
-    /// Returns why the application would have been killed for its local writes, had it not ended by itself.
-    /// Must be called after [`LinkWatch::final_warning`].
-    pub fn final_local_write(&self) -> Option<String> {
+        if let Some(path) = self.replaced_link() {
+            return Some(explain(&path));
+        }
         self.local_writes.try_lock_for(FINAL_WAIT)?.review(self.has_used_database(), true)
     }
 
@@ -223,7 +220,9 @@ impl LinkWatch {
                 }
                 LinkReport::Replaced(path) => return Some(path),
                 LinkReport::LocalFile(path) if leads_into(&mount_points(), &path) => {}
-                LinkReport::LocalFile(path) => self.local_writes.lock().note_reported(path),
+                LinkReport::LocalFile(path) => {
+                    self.local_writes.lock().note_reported(path, datagram.sender.map(|sender| sender.pid))
+                }
                 LinkReport::Opened(database) if database == self.database => {
                     self.has_opened.store(true, Ordering::SeqCst)
                 }

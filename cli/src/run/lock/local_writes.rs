@@ -19,6 +19,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use dqlite::tooling::link_files::{LocalFileRules, local_file_remedies};
 use dqlite_mount::{Usage, mount_points, usage_of};
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
 
 use super::mount_watch::locate;
 use crate::database::list::shown;
@@ -48,8 +50,10 @@ pub struct LocalWrites {
 /// The kind of a file that the application has had open for writing.
 enum LocalFile {
     NoDatabase,
-    /// A database in a directory without a link, or one whose writes the extension refuses.
+    /// A database in a directory without a link.
     Other,
+    /// A database that this process has opened through the extension, which refuses writes beside a link.
+    Guarded(Pid),
     /// A database beside a link, with its counters at the last look.
     BesideLink(Option<CommitCounters>),
 }
@@ -109,10 +113,10 @@ impl LocalWrites {
         self.started_at = SystemTime::now() - FILE_TIME_LAG;
     }
 
-    /// Records a file outside all mounts that the extension has opened for writing, as a database.
-    pub fn note_reported(&mut self, path: PathBuf) {
+    /// Records a file outside all mounts that the extension in `process` has opened for writing.
+    pub fn note_reported(&mut self, path: PathBuf, process: Option<Pid>) {
         if self.has_room_for(&path) {
-            self.files.insert(path, LocalFile::Other);
+            self.files.insert(path, process.map_or(LocalFile::Other, LocalFile::Guarded));
         }
     }
 
@@ -120,7 +124,12 @@ impl LocalWrites {
     pub fn note_open(&mut self, path: PathBuf) {
         let has_size =
             || path.metadata().is_ok_and(|found| found.is_file() && found.len() >= DATABASE_SIZE_MIN);
-        if self.files.contains_key(&path) || !self.has_room_for(&path) || !has_size() {
+        let is_known = match self.files.get(&path) {
+            // If that process has ended, another one has the file open, and may have SQLite built in.
+            Some(LocalFile::Guarded(process)) => test_kill_process(*process) != Err(Errno::SRCH),
+            file => file.is_some(),
+        };
+        if is_known || !self.has_room_for(&path) || !has_size() {
             return;
         }
         let file = match start_of(&path) {

@@ -221,14 +221,12 @@ fn application_failure(end: &StopReason) -> Option<String> {
 
 /// Takes a last look at the application's files, and ends this process, normally with `status`.
 fn exit(end: &StopReason, status: ExitStatus, links: &LinkWatch) -> ! {
-    if !matches!(end, StopReason::DatabaseLost(_)) {
-        if let Some(warning) = links.final_warning() {
-            print_warning(&warning);
-        } else if let Some(problem) = links.final_local_write() {
-            failed(false, &printable(&format!("the program's work is not replicated: {problem}")));
-            if status.success() {
-                process::exit(LOST_EXIT_CODE);
-            }
+    if !matches!(end, StopReason::DatabaseLost(_))
+        && let Some(problem) = links.final_failure()
+    {
+        failed(false, &printable(&format!("the program's work is not replicated: {problem}")));
+        if status.success() {
+            process::exit(LOST_EXIT_CODE);
         }
     }
     match status.signal() {
