@@ -338,6 +338,15 @@ def test_several_commits_are_undone_and_those_between_them_stay(shop, is_one_by_
         assert (content(), shop.rows("SELECT count(*) FROM other")) == (expected, [(len(chain),)]), chain
 
 
+def test_a_later_mistake_that_changes_the_schema_and_a_table_without_a_key_is_undone(shop):
+    shop.commit("CREATE TABLE spare (n)")
+    expected = shop.dump()
+    first = shop.commit("UPDATE person SET note = 'wrong'")
+    second = shop.commit("BEGIN; DROP TABLE spare; UPDATE log SET deed = 'wrong'; COMMIT")
+    shop.undo("--index", f"{first},{second}", "--yes")
+    assert sorted(shop.dump().splitlines()) == sorted(expected.splitlines())
+
+
 def test_a_commit_between_two_mistakes_is_checked_like_a_later_one(shop):
     first = shop.commit("UPDATE person SET project = 2")
     shop.commit("UPDATE person SET note = 'kept' WHERE id = 1")

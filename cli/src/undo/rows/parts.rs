@@ -44,11 +44,15 @@ impl Mistake {
                 table.current = added.current.clone();
                 table.is_dropped = added.is_dropped;
             }
-            next.ledger.each(added.number, &Action::ALL, |change| {
-                self.ledger.join_row(table.number, &table.original, change)
-            })?;
-            if table.original.is_keyless {
-                self.ledger.forget_deleted_rowids(table.number)?;
+            // In a table without a key, `next` may have deleted a row and given its rowid to another. The
+            // deleted rows come first and lose their rowids, so that the two are not joined with each other.
+            for actions in [&[Action::Insert][..], &[Action::Delete, Action::Update, Action::Keep]] {
+                next.ledger.each(added.number, actions, |change| {
+                    self.ledger.join_row(table.number, &table.original, change)
+                })?;
+                if table.original.is_keyless {
+                    self.ledger.forget_deleted_rowids(table.number)?;
+                }
             }
             table.count_rows(&self.ledger)?;
         }
