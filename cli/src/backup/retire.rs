@@ -12,10 +12,10 @@ use dqlite::tooling::backups::BACKUPS_DATABASE;
 use dqlite::{Client, Error, params};
 use serde::Serialize;
 
-use crate::cluster::arguments::{ClusterArguments, explained, explained_read};
+use crate::cluster::arguments::{ClusterArguments, explain_read, explained, explained_read};
 use crate::cluster::tables::{self, BackupRow, ask_each};
 use crate::foreign_messages::is_missing_table;
-use crate::output::{print_json, printable, shell_quote};
+use crate::output::{print_json, print_warning, printable, shell_quote};
 
 /// The output of `dqlite backup --retire --json`.
 #[derive(Serialize)]
@@ -29,8 +29,18 @@ pub async fn run(cluster: &ClusterArguments, client: &Client, location: &str, js
     let servers = client.servers().await.map_err(explained_read)?;
     let addresses = Vec::from_iter(servers.into_iter().map(|server| server.address));
     let read = |client: Client, address: String| async move {
-        // C dqlite and release 0.4.0 lack the table, and know no locations.
-        tables::read::<BackupRow>(&client, &address).await.unwrap_or_default()
+        match tables::read::<BackupRow>(&client, &address).await {
+            // C dqlite and release 0.4.0 lack the table, and know no locations.
+            Err(Error::Sql(_)) => Vec::new(),
+            Err(error) => {
+                print_warning(&format!(
+                    "{address} was not asked, and may keep the backup until it restarts: {}",
+                    explain_read(&error)
+                ));
+                Vec::new()
+            }
+            Ok(rows) => rows,
+        }
     };
     let tables = ask_each(&cluster.with_short_timeout(client), &addresses, read).await;
     let known: BTreeSet<_> = tables.iter().flatten().map(|row| &*row.location).collect();

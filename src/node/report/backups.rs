@@ -170,16 +170,26 @@ impl KnownBackups {
 
 impl Backups {
     /// Records that the backup at `location` contains everything that was committed to the database `name`
-    /// until `age_ms` ago. Does nothing if the database does not exist.
+    /// until `age_ms` ago. Does nothing if the database does not exist. Has the same condition as
+    /// [`Backups::refresh`].
     pub fn note(&self, registry: &DatabaseRegistry, name: &[u8], location: &[u8], age_ms: u64) {
         if !exists(registry, name) {
             return;
         }
+        // After a restart, one recent report must not hide the saved age of a backup that has died.
+        self.refresh(registry);
         let mut known = self.0.lock();
         let count = known.by_database.len();
-        known.enter(name, location, now_ms().saturating_sub(age_ms));
+        let is_entered = known.enter(name, location, now_ms().saturating_sub(age_ms)).is_some();
         let has_doubled = known.by_database.len() > count && (count + 1).is_power_of_two();
         drop(known);
+        if !is_entered {
+            tracing::warn!(
+                location = ?String::from_utf8_lossy(&location[..location.len().min(LOCATION_SIZE_MAX)]),
+                "a backup is not monitored, because its location is too long, or its database has \
+                 {BACKUPS_MAX} backups already: see 'dqlite backup --retire'"
+            );
+        }
         if has_doubled {
             let deleted = self.deleted_databases(registry, Duration::ZERO);
             let mut known = self.0.lock();
