@@ -116,7 +116,7 @@ enum {
     DQLITE_CLIENT_ROW = 100,           /* dqlite_client_step: a row is available */
     DQLITE_CLIENT_DONE = 101,          /* dqlite_client_step: there are no more rows */
     DQLITE_CLIENT_NOT_COMMITTED = 102, /* nothing was changed, and the call can be retried */
-    DQLITE_CLIENT_UNKNOWN = 103        /* the changes may have been committed; check before retrying */
+    DQLITE_CLIENT_UNKNOWN = 103        /* the changes may have been committed; see "Errors" above */
 };
 
 /* The value of max_age_ms in dqlite_client_open_reader that accepts any committed state, however old. */

@@ -1,15 +1,15 @@
 //! Defines the arguments of `dqlite backup`, and runs the operation that they select.
 //!
-//! The command has six forms. A *continuous backup* is a directory or S3 prefix (`PLACE`) with full copies
+//! The command has six forms. A *continuous backup* is a directory or S3 prefix (`LOCATION`) with full copies
 //! of a database and all transactions since, from which an earlier state can be restored.
 //!
 //! | arguments | operation |
 //! |---|---|
 //! | `DATABASE FILE` | copies one database into an SQLite file |
-//! | `--continuous PLACE`, with `DATABASE` or `--all` | keeps a continuous backup up to date until stopped |
-//! | `--all PLACE` | brings a continuous backup of all databases up to date once, and exits |
-//! | `list PLACE` | shows which states a continuous backup can restore |
-//! | `verify PLACE` | checks all files of a continuous backup |
+//! | `--continuous LOCATION`, with `DATABASE` or `--all` | keeps a continuous backup up to date |
+//! | `--all LOCATION` | brings a continuous backup of all databases up to date once, and exits |
+//! | `list LOCATION` | shows which states a continuous backup can restore |
+//! | `verify LOCATION` | checks all files of a continuous backup |
 //! | `--retire LOCATION` | makes the cluster forget a continuous backup |
 //!
 //! `list` and `verify` are not clap subcommands, because a database may have one of these names. So
@@ -35,11 +35,11 @@ use crate::output::{CommandOutcome, failed, program_name};
 use crate::subcommand::{ClusterUse, ProcessKind, Properties, Subcommand, is_typed};
 
 const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
-       dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE|--all> --continuous <PLACE>
-       dqlite backup [OPTIONS] -s <ADDRESS,...> --all <PLACE>
+       dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE|--all> --continuous <LOCATION>
+       dqlite backup [OPTIONS] -s <ADDRESS,...> --all <LOCATION>
        dqlite backup [OPTIONS] -s <ADDRESS,...> --retire <LOCATION>
-       dqlite backup list [--json] <PLACE>
-       dqlite backup verify [--json] [--quick] <PLACE>";
+       dqlite backup list [--json] <LOCATION>
+       dqlite backup verify [--json] [--quick] <LOCATION>";
 
 /// Backs up a database to a SQLite file, or runs a continuous backup
 ///
@@ -51,12 +51,12 @@ const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
 /// Example: dqlite backup -s 10.0.0.1:9001 shop shop-copy.db
 ///
 /// With --continuous, the command keeps running, and stores base backups and every committed transaction in
-/// PLACE. PLACE is a directory, or an S3 location of the form s3://BUCKET/PREFIX.
+/// LOCATION, which is a directory, or has the form s3://BUCKET/PREFIX.
 ///
 /// Example: dqlite backup -s 10.0.0.1:9001 shop --continuous /var/backups/shop
 ///
-/// `dqlite backup list PLACE` shows which times and log indexes a continuous backup can restore, and any
-/// gaps, which are periods that it cannot restore. `dqlite backup verify PLACE` reads all files of the
+/// `dqlite backup list LOCATION` shows which times and log indexes a continuous backup can restore, and any
+/// gaps, which are periods that it cannot restore. `dqlite backup verify LOCATION` reads all files of the
 /// backup, and fails if it finds damage or a gap. Neither command needs a cluster.
 ///
 /// Although `dqlite backup list` and `dqlite backup verify` are commands, you can still back up a database
@@ -242,7 +242,7 @@ fn execute(arguments: &BackupArguments) -> Result<CommandOutcome> {
         return inspect::run(&place.to_string_lossy(), key, depth, *json);
     }
     if arguments.all && database.is_some() == arguments.continuous.is_some() {
-        eprintln!("{}: --all takes one PLACE, and no database\n\nUsage: {USAGE}", program_name());
+        eprintln!("{}: --all takes one LOCATION, and no database\n\nUsage: {USAGE}", program_name());
         return Ok(CommandOutcome::Unusable);
     }
     if let Some(key) = key {

@@ -351,7 +351,7 @@ impl DatabaseReport {
         match self.location.as_ref().zip(self.format) {
             Some((location, format)) => {
                 let size = megabytes(self.size);
-                let pieces = counted(self.pieces as u64, "piece");
+                let pieces = counted(self.pieces as u64, "change file");
                 let cluster =
                     self.cluster_id.as_ref().map(|id| format!(", cluster {id}")).unwrap_or_default();
                 let encryption = describe(self.encrypted == Some(true));

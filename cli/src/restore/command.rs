@@ -36,9 +36,9 @@ use crate::subcommand::{ClusterUse, Properties, Subcommand};
 const BUFFER_SIZE: usize = 1 << 20;
 
 const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> --from-file <FILE> --to-database <NAME>
-       dqlite restore [OPTIONS] -s <ADDRESS,...> --from-backup <PLACE> --at <TIME> --to-database <NAME>
-       dqlite restore [OPTIONS] -s <ADDRESS,...> --from-backup <PLACE> --at <TIME> --all
-       dqlite restore [OPTIONS] --from-backup <PLACE> --at <TIME> --to-file <FILE>";
+       dqlite restore [OPTIONS] -s <ADDRESS,...> --from-backup <LOCATION> --at <TIME> --to-database <NAME>
+       dqlite restore [OPTIONS] -s <ADDRESS,...> --from-backup <LOCATION> --at <TIME> --all
+       dqlite restore [OPTIONS] --from-backup <LOCATION> --at <TIME> --to-file <FILE>";
 
 /// Restores a database from a SQLite file or from a continuous backup
 ///

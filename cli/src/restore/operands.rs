@@ -19,10 +19,10 @@ pub struct Operands {
     #[arg(long, value_name = "FILE", required_unless_present = "from_backup",
         conflicts_with_all = ["from_backup", "at", "index", "to_file"])]
     from_file: Option<PathBuf>,
-    /// Restore from the continuous backup at PLACE, which is a directory or s3://BUCKET/PREFIX. Choose the
+    /// Restore from the continuous backup at LOCATION, which is a directory or s3://BUCKET/PREFIX. Choose the
     /// point in time with --at or --index. A backup of all databases has one subdirectory per database: give
-    /// that subdirectory as PLACE to restore one database, or use --all to restore every database
-    #[arg(long, value_name = "PLACE", requires = "Moment")]
+    /// that subdirectory as LOCATION to restore one database, or use --all to restore every database
+    #[arg(long, value_name = "LOCATION", requires = "Moment")]
     pub from_backup: Option<String>,
     #[command(flatten)]
     moment: Moment,

@@ -1,7 +1,7 @@
 //! Restores one database of a running cluster to an earlier point in time, from a backup.
 //!
-//! This is `dqlite restore --from-backup PLACE --at TIME --to-database NAME`. PLACE is a directory or S3
-//! bucket with a *continuous backup*, which consists of base backups of the database and the transactions
+//! This is `dqlite restore --from-backup LOCATION --at TIME --to-database NAME`. LOCATION is a directory or
+//! S3 bucket with a *continuous backup*, which consists of base backups of the database and the transactions
 //! that followed them.
 //!
 //! The module replays the backup up to the requested time or Raft log index, into a temporary SQLite file.

@@ -30,8 +30,9 @@ use crate::output::{CommandOutcome, failed, print_json, printable};
 use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 const USAGE: &str =
-    "dqlite undo [OPTIONS] -s <ADDRESS,...> <DATABASE> --from-backup <PLACE> --was-true <QUERY>
-       dqlite undo [OPTIONS] -s <ADDRESS,...> <DATABASE> --from-backup <PLACE> --index <INDEX[-INDEX],...>";
+    "dqlite undo [OPTIONS] -s <ADDRESS,...> <DATABASE> --from-backup <LOCATION> --was-true <QUERY>
+       dqlite undo [OPTIONS] -s <ADDRESS,...> <DATABASE> --from-backup <LOCATION> \
+       --index <INDEX[-INDEX],...>";
 
 const SAMPLED: &str = "The query reads many pages, so it was not run after every commit. It may have turned \
     false at other times too";
@@ -58,7 +59,7 @@ pub struct UndoArguments {
     /// Name of the database in which the mistake was made
     database: String,
     /// The continuous backup of the database, or of all databases: a directory or s3://BUCKET/PREFIX
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "LOCATION")]
     from_backup: String,
     /// Revert the commit at which this SQL query turned from true to false. The query has one column, and is
     /// true if its first value would satisfy a WHERE clause. A query of a missing table counts as false
