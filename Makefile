@@ -31,6 +31,12 @@ POINTER_SIZE  = $$((4 * $$(od -An -tu1 -j4 -N1 $(BUILT)/libdqlite.so)))
 install_template = sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 's|@INCLUDEDIR@|$(INCLUDEDIR)|' \
 	-e 's|@VERSION@|$(API_VERSION)|' -e "s|@POINTER_SIZE@|$(POINTER_SIZE)|" $(2)/$(notdir $(1)).in \
 	> $(DESTDIR)$(LIBDIR)/$(1) && chmod 644 $(DESTDIR)$(LIBDIR)/$(1)
+# $(call protect,LIBRARY): fails if another library of that name would be replaced. With DESTDIR, nothing is.
+protect = $(if $(DESTDIR),,@sh packaging/protect-library.sh '$(LIBDIR)/$(1)' '$(REPLACE)')
+# $(call is_ours,FILE): a command that succeeds if that library below LIBDIR has our version string.
+is_ours = grep -qs @rust- $(DESTDIR)$(LIBDIR)/$(1)
+UNITS := dqlite.service dqlite-backup@.service dqlite-mount.service dqlite-mount@.service dqlite-status.service \
+	dqlite-status.timer
 # $(call is_on,SETTING): not empty if the setting has a value other than 0.
 is_on = $(filter-out 0,$($(1)))
 # Only the command line chooses, because some systems have the name of the machine in the variable NAME. The scripts
@@ -46,7 +52,7 @@ CAMPAIGNS = CARGO='$(CARGO)' PYTEST='$(PYTEST)' MAKE='$(MAKE)' python3 -B tests/
 
 # A target is described after its prerequisites. `make help` leaves out the variants, which another line mentions.
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
-VARIANTS     := install-strip install-cowsql static-library deps-build
+VARIANTS     := uninstall install-strip install-cowsql static-library deps-build
 .PHONY: $(shell $(DESCRIPTIONS) | cut -f 1)
 
 # ---- Building and installing ----
@@ -73,8 +79,9 @@ help: ## List the targets
 	@$(DESCRIPTIONS) | grep -v $(patsubst %,-e '^%\s',help $(VARIANTS)) | expand -t 16
 
 # Builds nothing, so that it can be run with rights and a PATH of its own.
-install: ## Install what `make` has built; `make install-strip` leaves out the symbols (DESTDIR=, PREFIX=, LIBDIR=, LIBRARIES_ONLY=1)
+install: ## Install what `make` has built; `make install-strip` leaves out the symbols; `make uninstall` removes it (DESTDIR=, PREFIX=, LIBDIR=, LIBRARIES_ONLY=1, REPLACE=)
 	@test -f $(BUILT)/libdqlite.so || { echo "There is nothing to install yet: run make first." >&2; exit 1; }
+	$(call protect,libdqlite.so.0)
 ifneq ($(WITH_PROGRAM),)
 	@test -f $(BUILT)/dqlite.1 || { echo "The program is not built: run make, or add LIBRARIES_ONLY=1 here too." >&2; exit 1; }
 	install -d $(DESTDIR)$(BINDIR) $(DESTDIR)$(MANDIR)/man1 $(DESTDIR)$(BASHDIR) $(DESTDIR)$(ZSHDIR) $(DESTDIR)$(FISHDIR)
@@ -115,8 +122,9 @@ $(BUILT)/libcowsql.so: packaging/cowsql/cowsql.c packaging/cowsql/cowsql.h $(BUI
 		-o $@ $< $(BUILT)/libdqlite.a -Wl,--as-needed $$(pkg-config --libs sqlite3) -lutil -lrt -lpthread -lm -ldl
 
 # Not a part of `install`, because an Incus on this machine would use the library from its next start on.
-install-cowsql: ## Install what `make cowsql` has built: libcowsql.so.0, cowsql.h, cowsql.pc (DESTDIR=, PREFIX=, LIBDIR=)
+install-cowsql: ## Install what `make cowsql` has built: libcowsql.so.0, cowsql.h, cowsql.pc (DESTDIR=, PREFIX=, LIBDIR=, REPLACE=)
 	@test -f $(BUILT)/libcowsql.so || { echo "There is nothing to install yet: run make cowsql first." >&2; exit 1; }
+	$(call protect,libcowsql.so.0)
 	install -d $(DESTDIR)$(LIBDIR)/pkgconfig $(DESTDIR)$(INCLUDEDIR)
 	install -m 755 $(BUILT)/libcowsql.so $(DESTDIR)$(LIBDIR)/libcowsql.so.0.0.1
 	ln -sf libcowsql.so.0.0.1 $(DESTDIR)$(LIBDIR)/libcowsql.so.0
@@ -127,15 +135,27 @@ install-cowsql: ## Install what `make cowsql` has built: libcowsql.so.0, cowsql.
 install-systemd: ## Install the units for systemd, their user, and their settings unless these exist (DESTDIR=, PREFIX=, SYSCONFDIR=)
 	install -d $(DESTDIR)$(PREFIX)/lib/systemd/system $(DESTDIR)$(SYSCONFDIR)/default
 	install -D -m 644 packaging/systemd/dqlite.sysusers $(DESTDIR)$(PREFIX)/lib/sysusers.d/dqlite.conf
-	for unit in dqlite.service dqlite-backup@.service dqlite-mount.service dqlite-mount@.service \
-		dqlite-status.service dqlite-status.timer; do \
+	for unit in $(UNITS); do \
 		file=$(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit; \
 		sed -e 's|/usr/bin/|$(BINDIR)/|' -e 's|/etc/|$(SYSCONFDIR)/|g' packaging/systemd/$$unit > $$file \
 		&& chmod 644 $$file || exit 1; done
 	for name in dqlite dqlite-backup dqlite-mount dqlite-status; do file=$(DESTDIR)$(SYSCONFDIR)/default/$$name; \
 		[ -e $$file ] || install -m 644 packaging/systemd/$$name.env $$file || exit 1; done
 
-stage: cowsql ## Build, and install into build/stage, for the tests and the demo
+# C dqlite, cowsql and go-dqlite have files of the same names, so each group is removed only if it is ours.
+uninstall: ## Remove what the targets above have installed, except for settings and data (DESTDIR=, PREFIX=, LIBDIR=)
+	@$(call is_ours,libdqlite.so.0) || $(call is_ours,libcowsql.so.0) || { \
+		echo "This library is not installed in $(DESTDIR)$(LIBDIR). Pass the PREFIX= or LIBDIR= of the installation." >&2; exit 1; }
+	if $(call is_ours,libcowsql.so.0); then rm -f $(DESTDIR)$(INCLUDEDIR)/cowsql.h \
+		$(addprefix $(DESTDIR)$(LIBDIR)/,libcowsql.so libcowsql.so.0 libcowsql.so.0.0.1 pkgconfig/cowsql.pc); fi
+	if [ -L $(DESTDIR)$(BINDIR)/dqlite-dir ]; then rm -f $(addprefix $(DESTDIR),$(BINDIR)/dqlite $(BINDIR)/dqlite-dir \
+		$(MANDIR)/man1/dqlite.1 $(MANDIR)/man1/dqlite-dir.1 $(BASHDIR)/dqlite $(ZSHDIR)/_dqlite $(FISHDIR)/dqlite.fish \
+		$(PREFIX)/lib/sysusers.d/dqlite.conf $(addprefix $(PREFIX)/lib/systemd/system/,$(UNITS))); fi
+	if $(call is_ours,libdqlite.so.0); then rm -rf $(addprefix $(DESTDIR),$(INCLUDEDIR)/dqlite.h $(INCLUDEDIR)/dqlite_client.h \
+		$(MANDIR)/man3/libdqlite.3 $(MANDIR)/man5/dqlite-data.5) $(addprefix $(DESTDIR)$(LIBDIR)/,libdqlite.a libdqlite.so \
+		libdqlite.so.0 $(LIBRARY_FILE) pkgconfig/dqlite.pc cmake/dqlite dqlite/vfs.so dqlite/preload.so); fi
+
+stage: cowsql ## Build, and install into build/stage, to try it without changing the system (QUICK=1)
 	@$(MAKE) -s --no-print-directory install install-cowsql DESTDIR= PREFIX=$(STAGE) LIBDIR=$(STAGE)/lib \
 		BINDIR=$(STAGE)/bin INCLUDEDIR=$(STAGE)/include MANDIR=$(STAGE)/share/man
 
@@ -172,7 +192,8 @@ book: ## Make one searchable book of the documentation in build/book/html; needs
 
 # ---- Demos ----
 
-demo: deps-build ## Kill the leader of three nodes three times while clients write over HTTP, and show that nothing is lost
+demo: ## Kill the leader of three nodes three times while clients write over HTTP, and show that nothing is lost
+	@NO_SUDO=1 sh tests/deps.sh build
 	$(CARGO) build --example demo --example keyvalue
 	@$(TARGET_DIR)/debug/examples/demo
 

@@ -21,7 +21,7 @@ set -eu
 cd "$(dirname "$0")/.."
 
 BUILD_PACKAGES="gcc libc6-dev make pkg-config libsqlite3-dev"
-# README.md lists these.
+# CONTRIBUTING.md lists these.
 SMOKE_PACKAGES="age git openssl python3-venv sqlite3 zstd"
 TEST_PACKAGES="$SMOKE_PACKAGES lz4 g++ libsqlite3-0 libxxhash0 valgrind curl libdqlite0 go-dqlite python3 iproute2 e2fsprogs
 dpkg-dev debhelper lintian mandoc abigail-tools mmdebstrap shellcheck musl-tools systemd buildah fuse3 haproxy
@@ -35,7 +35,7 @@ greenlet==3.5.6 pytest==9.2.0 pytest-asyncio==1.5.0"
 PYTHON_SUITES="dqlite-client==0.8.0 dqlite-dbapi==0.8.0 sqlalchemy-dqlite==0.8.0"
 RUNNER="pytest==9.2.0 pytest-timeout==2.4.0 pytest-xdist==3.9.0"
 LINTERS="ruff==0.17.9 mypy==2.5.0"
-NEXTEST=cargo-nextest=0.9.132
+NEXTEST=0.9.132
 DOWNLOADS="python-clients linters minio cargo-deny book-tools go-modules"
 RUST=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 
@@ -166,11 +166,12 @@ install_from_conda() {
     echo "deps: no $1, because $reason: ${3:-its test will be skipped}"
 }
 
+# Debian has no package of it. Without optimisation it compiles in a few minutes, and is fast enough.
 install_nextest() {
-    install_from_conda cargo-nextest "$NEXTEST" "the Rust tests cannot run"
+    install_from_conda cargo-nextest "cargo-nextest=$NEXTEST" "compiling it instead"
     if ! command -v cargo-nextest > /dev/null && [ ! -x build/cargo-nextest/bin/cargo-nextest ]; then
-        echo "deps: https://nexte.st has cargo-nextest ready to run; or compile it: cargo install cargo-nextest --locked" >&2
-        exit 1
+        CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug --root build/cargo-nextest \
+            "cargo-nextest@$NEXTEST"
     fi
 }
 
