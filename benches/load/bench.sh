@@ -3,12 +3,11 @@
 # (c-tests/member.c) and the same load generator (load.c). Writes all numbers to a file. Fails only if an
 # answer is wrong or a write is lost. `make bench ONLY=workloads` runs it.
 #
-# The short form measures and prints the main tables of docs/reference/performance.md, and draws its chart, in about
-# eight minutes.
+# The short form measures and prints the main tables of docs/reference/performance.md in about eight minutes.
 #
 #     BASE_PREFIX      an installation of an earlier release, measured too for the ratios of targets.py,
 #                      in all rows of table.py, which takes half an hour
-#     UPDATE_DOCS      1: writes table and chart into the documents
+#     UPDATE_DOCS      1: writes the tables into that page
 #     BENCH_PREFIX     the installation that is measured as ours; build/stage without it
 #     PEER_RELEASE     unstable, for the C library of that Debian; empty for the one that is installed
 #     BENCH_ONLY       a regular expression for the only rows of table.py, by workload or as in "read x 64";

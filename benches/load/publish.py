@@ -1,8 +1,8 @@
-"""Prints the table of performance.md from the results of `make bench`, and draws the chart beside them.
+"""Prints the table of performance.md from the results of `make bench`.
 
     publish.py RESULTS
 
-With UPDATE_DOCS=1 it also writes both into the documents, between two lines that mark the place.
+With UPDATE_DOCS=1 it also writes it into that page, between two lines that mark the place.
 
     publish.py build/bench/NAME.page.md
 
@@ -14,11 +14,9 @@ import os
 import sys
 from pathlib import Path
 
-import chart
 import table
 
 ROOT = Path(__file__).resolve().parents[2]
-CHART = "docs/reference/performance.svg"
 
 
 def replace_marked(page: Path, text: str, command: str = "make bench") -> None:
@@ -35,9 +33,7 @@ def update_documents(results: table.Results) -> None:
         rounds = results.rounds(row.workload, row.clients, table.OURS, "round")
         if len(rounds) != results.saved["rounds"]:
             raise SystemExit(f"the documents stay as they are: not all rounds of {row.workload} have worked")
-    (ROOT / CHART).write_text(chart.svg(results))
     replace_marked(ROOT / "docs/reference/performance.md", table.markdown(results))
-    replace_marked(ROOT / "README.md", table.filled(f"![{chart.alternative(results)}]({CHART})"))
 
 
 def update_table(path: Path) -> None:
@@ -47,9 +43,7 @@ def update_table(path: Path) -> None:
 
 def main(path: Path) -> None:
     results = table.Results(json.loads(path.read_text()))
-    drawing = path.with_suffix(".svg")
-    drawing.write_text(chart.svg(results))
-    print(f"\n{table.markdown(results)}\n\nThe chart is in {drawing}.")
+    print(f"\n{table.markdown(results)}")
     if os.environ.get("UPDATE_DOCS") == "1":
         update_documents(results)
 

@@ -30,15 +30,15 @@ FAR_INSERT = "processes-insert~10"
 # The rows of docs/reference/performance.md. Together with the tables of measure.sh they must fit into 18 minutes.
 PAGE_ROWS = [
     *(Row("insert", clients, "insert one row") for clients in (1, 64)),
-    *(Row("insert~0.5", clients, "0.5 ms apart: insert one row") for clients in (1, 64)),
+    *(Row("insert~0.5", clients, "insert one row, with a network round trip of 0.5 ms") for clients in (1, 64)),
     Row("transaction", 64, "transaction of 10 inserts"),
     *(Row("read", clients, "read one row by key") for clients in (1, 64)),
     Row("scan", 1, "read 1,000 rows"),
     Row("mix", 64, "90 % reads, 10 % inserts"),
-    Row("kine", 64, "like k8s-dqlite"),
+    Row("kine", 64, "key-value reads and updates that imitate a Kubernetes datastore (k8s-dqlite)"),
     Row("program-insert", 1, "through a link file: insert one row"),
-    Row("processes-writes-0", 4, "link: reads, no inserts"),
-    Row("processes-writes-1", 4, "link: reads, 1 % inserts"),
+    Row("processes-writes-0", 4, "through a link file: only reads"),
+    Row("processes-writes-1", 4, "through a link file: 99 % reads, 1 % inserts"),
     Row("mount-insert", 1, "through a mount: insert one row"),
     Row("mount-read", 1, "through a mount: read one row by key"),
     Row("failover", 0, "time without writes after the leader's process is killed", " ms"),
@@ -46,13 +46,6 @@ PAGE_ROWS = [
     Row("start", 0, f"startup time of one node with {LOG_INSERTS:,} inserts in its log", " ms"),
     Row("memory", 0, f"leader's memory per byte of data, with {DATA_MB} MB of data", " bytes"),
 ]
-# The chart has room only for short titles. The table spells these workloads out.
-LONG_TITLES = {
-    "insert~0.5": "insert one row, with a network round trip of 0.5 ms",
-    "kine": "key-value reads and updates that imitate a Kubernetes datastore (k8s-dqlite)",
-    "processes-writes-0": "through a link file: only reads",
-    "processes-writes-1": "through a link file: 99 % reads, 1 % inserts",
-}
 # BENCH_ONLY chooses among these, and BASE_PREFIX measures them all. An open loop follows its closed ones.
 ROWS = [
     *PAGE_ROWS,
@@ -154,7 +147,7 @@ def markdown(results: Results) -> str:
     for row in PAGE_ROWS:
         if row.clients:
             cells = [cell_text(results, row, library, "rate") for library in (OURS, C, SQLITE)]
-            title = LONG_TITLES.get(row.workload, row.title)
+            title = row.title
             rates.append([title, str(row.clients), *cells, cell_text(results, row, OURS, "p99_us")])
         else:
             cells = [cell_text(results, row, library, "value") for library in (OURS, C, ETCD)]

@@ -35,8 +35,8 @@ $1"
 }
 
 say "the nodes"
-blocks "Quick start" sh README.md | grep "^dqlite serve" > "$WORK/serve.sh"
-all=$(blocks "Quick start" sh README.md | sed -n "s/^ALL=//p")
+blocks "An unchanged SQLite program" sh README.md | grep "^dqlite serve" > "$WORK/serve.sh"
+all=$(blocks "An unchanged SQLite program" sh README.md | sed -n "s/^ALL=//p")
 for server in 1 2 3; do
     # The commands end with "&", which `start` does in its own way.
     command=$(sed -n "${server}s/ &\$//p" "$WORK/serve.sh" | sed "s/\$ALL/$all/")
@@ -54,7 +54,6 @@ say "Rust"
 blocks "In Rust" rust > "$WORK/people.rs"
 sed 1,2d examples/people.rs | cmp - "$WORK/people.rs" \
     || fail "docs/guide/clients.md has another program in Rust than examples/people.rs"
-snippets README.md rust | cmp - "$WORK/people.rs" || fail "README.md has another program than examples/people.rs"
 RUST=${CARGO_TARGET_DIR:-target}/debug/examples/people
 [ -x "$RUST" ] || fail "examples/people.rs is not built; run: cargo build --examples"
 addresses=$(blocks "In Rust" sh | sed -n 's/^cargo run -- //p')

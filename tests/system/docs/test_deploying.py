@@ -43,7 +43,7 @@ def test_a_site_and_its_backup_get_only_the_rights_that_they_need(run, launch, s
 
     (work / "dqlite-certs").symlink_to(work)
     (work / ".config/dqlite").mkdir(parents=True)
-    settings = blocks("Run commands without options", "docs/guide/deploy.md")["ini"]
+    settings = blocks("Run commands without options", "docs/guide/deploy-by-hand.md")["ini"]
     (work / ".config/dqlite/client.env").write_text(here(settings))
     output = shell(here(blocks("Step 5: Create and check the cluster", "docs/guide/deploy-by-hand.md")["sh"]))
     assert f"Leader: {address}" in output and "failure domain" in output

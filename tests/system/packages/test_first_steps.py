@@ -7,10 +7,12 @@ from pathlib import Path
 import pytest
 
 from harness import ROOT
+from harness.manual import blocks
 
 pytestmark = [pytest.mark.long, pytest.mark.busy, pytest.mark.timeout(1500), pytest.mark.takes(300)]
 README = (ROOT / "README.md").read_text()
 INSTALLING = (ROOT / "docs/guide/install.md").read_text()
+CLIENTS = "docs/guide/clients.md"
 BUILDS = (ROOT / "docs/reference/builds.md").read_text()
 # Ends the leader, which may be any node, and asks the others.
 WITHOUT_THE_LEADER = r"""
@@ -23,12 +25,6 @@ dqlite -s $ALL app "SELECT 'replicated: ' || text FROM notes"
 def block(text):
     """The one block of code that has this text."""
     (found,) = [each for each in re.findall(r"(?ms)^```\w+\n(.*?)^```", README) if text in each]
-    return found
-
-
-def line(text):
-    """The one line of code that has this text."""
-    (found,) = [each for each in block(text).splitlines() if text in each]
     return found
 
 
@@ -59,13 +55,14 @@ def test_packages(packages, debian):
 def test_cargo(run, debian):
     """The compiler of this machine stands for that of rustup."""
     debian.add_repository()
-    debian.install(line("libsqlite3-dev"))
+    debian.install("apt-get install gcc libc6-dev pkg-config libsqlite3-dev")
     sysroot = Path(run("rustc", "--print", "sysroot").strip())
     run("cp", "--archive", "--no-preserve=ownership", sysroot / "bin", sysroot / "lib", debian.root / "opt")
     install = way_to_install(r"cargo install .* URL .*", BUILDS).replace("URL", "$URL")
     debian.shell(f"PATH=/opt/bin:$PATH\n{install}")
-    (debian.root / "root/main.rs").write_text(block("fn main"))
-    crate = block("cargo new").replace("\ncargo run", "\ncp ../main.rs src\ncargo run")
+    (debian.root / "root/main.rs").write_text(blocks("In Rust", CLIENTS)["rust"])
+    crate = blocks("In Rust", CLIENTS)["sh"].replace("\ncargo run", "\ncp ../main.rs src\ncargo run")
+    crate = crate.replace("--path ../dqlite", "--git $URL dqlite")
     script = [first_table(without="dqlite run"), "PATH=/opt/bin:$PATH", crate, WITHOUT_THE_LEADER]
     output = debian.shell("\n".join(script))
     assert {"hello", "Ada 36", "replicated: hello"} <= set(output.splitlines())
