@@ -9,9 +9,23 @@ from pathlib import Path
 import pytest
 
 from harness import BUILD, TARGET, downloaded
+from harness.fixtures import LAST_RELEASE
 
 HERE = Path(__file__).parent
 PACKAGES = ["dqlite-tools", "dqlite-vfs"]
+# The files that pack.sh needs, and their places in an installation.
+BUILT_FILES = {
+    "dqlite": "bin/dqlite",
+    "dqlite.1": "share/man/man1/dqlite.1",
+    "dqlite.bash": "share/bash-completion/completions/dqlite",
+    "dqlite.fish": "share/fish/vendor_completions.d/dqlite.fish",
+    "dqlite.zsh": "share/zsh/site-functions/_dqlite",
+    "libcowsql.so": "lib/libcowsql.so",
+    "libdqlite.a": "lib/libdqlite.a",
+    "libdqlite.so": "lib/libdqlite.so",
+    "libdqlite_preload.so": "lib/dqlite/preload.so",
+    "libdqlite_vfs.so": "lib/dqlite/vfs.so",
+}
 
 
 @pytest.fixture
@@ -46,6 +60,19 @@ def share(run, builds, work):
         run("dpkg-deb", "-Znone", "--build", work / package, share / "second")
     shutil.copy(HERE / "shop.py", share)
     return share
+
+
+@pytest.fixture
+def old_packages(run, work, share, last_release):
+    """Puts the packages of the last release, with its role, into /share/old."""
+    prefix = last_release().path
+    (built := work / "built").mkdir()
+    for name, path in BUILT_FILES.items():
+        (built / name).symlink_to(prefix / path)
+    run("sh", HERE.parent / "vm/pack.sh", built, work / "old", LAST_RELEASE)
+    (share / "old").mkdir()
+    for package in PACKAGES:
+        shutil.copy(*(work / "old").glob(f"{package}_*.deb"), share / "old")
 
 
 def install_ansible(run, share, desk, version):

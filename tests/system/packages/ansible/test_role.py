@@ -132,6 +132,24 @@ def test_set_up_second_run_and_upgrade(site):
     site.verify()
 
 
+def test_an_inventory_of_the_last_release_runs_unchanged(site, old_packages):
+    site.settings["dqlite_backup"]["machine"] = "web2"
+    site.settings |= {"dqlite_packages": "/share/old", "dqlite_node_settings": {"DQLITE_METRICS": "0.0.0.0:9101"}}
+    site.desk("apt-get install --yes --allow-downgrades /share/old/dqlite-tools_*.deb")
+    site.play(NEW_CLUSTER)
+    site.verify()
+    processes, cluster_id = site.processes(), site.status()["cluster_id"]
+    old = site["db1"]("dqlite --version")
+
+    site.desk("apt-get install --yes /share/first/dqlite-tools_*.deb")
+    site.settings["dqlite_packages"] = "/share/first"
+    site.play()
+    site.verify()
+    assert restarts(site, processes) == set(processes) and site.status()["cluster_id"] == cluster_id
+    assert {site[name]("dqlite --version") for name in site.hosts} == {site.desk("dqlite --version")} != {old}
+    assert changes(site.play()) == 0
+
+
 def test_slips_in_the_inventory_leave_the_application_running(site):
     site.settings["dqlite_backup"]["machine"] = "web2"
     site.play(NEW_CLUSTER)

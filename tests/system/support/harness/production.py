@@ -83,8 +83,8 @@ class Site:
         )
         # By default, Ansible spends much processor time on polling for the results of its tasks.
         self.configure("[defaults]\ninternal_poll_interval = 0.02")
-        self.desk.write("password", "secret", "admin")
-        self.configure("vault_password_file = ~/password")
+        self.desk.write(".password", "secret", "admin")
+        self.configure("vault_password_file = ~/.password")
 
     def configure(self, line: str) -> None:
         """Adds a line to the operator's ansible.cfg."""

@@ -141,14 +141,14 @@
       ansible.builtin.set_fact:
         dqlite_is_outdated: "{{ dqlite_runs_here and dqlite_is_holder and dqlite_unit_results | select('changed') | list | length > 0 }}"
 
-    # After a trial that has failed, the operator may have replaced the directory in which a standby waits.
+    # After a trial that has failed, the operator may have replaced the directory in which an instance waits.
     - name: Restart its waiting instances before a trial
       ansible.builtin.systemd:
         name: "{{ dqlite_unit }}"
         state: restarted
       when: dqlite_needs_trial and dqlite_runs_here and not dqlite_is_holder and dqlite_unit_result is not changed
 
-    - name: Wait for a standby
+    - name: Wait for a waiting instance
       ansible.builtin.include_tasks: status.yml
       vars:
         dqlite_status_settings:
@@ -156,16 +156,16 @@
       when: dqlite_can_fail_over
 
     # Only running a changed command shows whether it works. If it does not, the former holder takes over again.
-    - name: Try changed settings on a standby, while the active instance keeps the old ones
+    - name: Try changed settings on a waiting instance, while the active one keeps the old ones
       when: dqlite_needs_trial
       block:
-        - name: Find the process of each standby
+        - name: Find the process of each waiting instance
           ansible.builtin.command: systemctl show --value --property=MainPID {{ dqlite_unit }} # noqa: command-instead-of-module
           when: dqlite_runs_here
           register: dqlite_standby
           changed_when: false
 
-        - name: Hand the lock to a standby
+        - name: Hand the lock to a waiting instance
           ansible.builtin.systemd:
             name: "{{ dqlite_unit }}"
             state: restarted
@@ -174,7 +174,7 @@
         - name: Wait until it works there
           ansible.builtin.include_tasks: working.yml
 
-        - name: Make sure that the standbys keep running
+        - name: Make sure that the waiting instances keep running
           ansible.builtin.import_tasks: steady.yml
           vars:
             dqlite_units: ["{{ dqlite_unit }}={{ dqlite_standby.stdout }}"]

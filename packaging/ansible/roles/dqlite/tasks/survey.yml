@@ -138,13 +138,13 @@
         msg: The backup's machine {{ dqlite_backup.machine }} is removed, or is not in the inventory. Choose another.
       when: dqlite_backup.machine not in dqlite_staying
 
-    # Otherwise an application could lose its standby, and with it the alert for a missing standby.
+    # Otherwise an application could lose its waiting instance, and the alert that reports this.
     - name: Refuse an application on a removed machine
       ansible.builtin.fail:
         msg: >-
           The application {{ dqlite_name }} has the removed machine
           {{ dqlite_app.machines | difference(dqlite_staying) | join(', ') }} in machines, so nothing was changed. Put
-          its successor there. If you only delete it and one machine is left, the application has no standby.
+          its successor there. If you only delete it and one machine is left, the application cannot fail over.
       loop: "{{ dqlite_application_names }}"
       loop_control:
         loop_var: dqlite_name

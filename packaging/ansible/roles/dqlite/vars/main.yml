@@ -71,7 +71,7 @@ dqlite_s3_credentials: |
   aws_access_key_id = {{ dqlite_backup.access_key_id }}
   aws_secret_access_key = {{ dqlite_backup.secret_access_key }}
 
-# The checks of dqlite status that the timer and the last step make. An application with one machine has no standby.
+# The checks of dqlite status that the timer and the last step make. An application with one machine cannot fail over.
 dqlite_checks:
   DQLITE_REQUIRE_HOLDER: "{{ dqlite_application_names | join(',') }}"
   DQLITE_REQUIRE_STANDBY: >-
