@@ -19,7 +19,7 @@ fn a_client_reads_with_sql_what_its_node_knows_about_itself() {
     let sql = "SELECT address FROM dqlite_connections WHERE database = 'test.db' AND busy";
     assert_eq!(client.text(sql), own);
     assert_eq!(client.integer("SELECT size FROM dqlite_databases WHERE name = 'test.db'"), 8192);
-    let led = "SELECT count(*) FROM dqlite_events WHERE text = 'this server leads in term 1'";
+    let led = "SELECT count(*) FROM dqlite_events WHERE text = 'this node leads in term 1'";
     assert_eq!(client.integer(led), 1);
     for part in
         ["% loaded in % ms: no snapshot, the entries 1 to 1, term 1", "clients and nodes can connect to %"]

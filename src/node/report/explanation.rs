@@ -322,7 +322,7 @@ impl Facts<'_> {
 
 /// Capitalises the word "server" at the beginning of a sentence.
 fn sentence(text: String) -> String {
-    text.replacen("server", "Server", 1)
+    text.replacen("node", "Node", 1)
 }
 
 /// Describes why this server has refused a vote.

@@ -2,7 +2,7 @@
 //! leadership.
 //!
 //! [`FakeCluster`] runs no Raft. It carries out each such change at once, and records it as a line of text
-//! such as "server 2: voter". The test compares these lines with the expected steps.
+//! such as "node 2: voter". The test compares these lines with the expected steps.
 //!
 //! The code under test is `roles::manager` or `roles::handover`, and runs on server 1. The other servers are
 //! stubs that answer a few protocol requests. A test can make a stub appear offline, or refuse to be promoted
@@ -94,7 +94,7 @@ impl FakeCluster {
         self.offline_next.store(id, Ordering::Relaxed);
     }
 
-    /// Removes and returns all recorded changes, such as "server 2: voter".
+    /// Removes and returns all recorded changes, such as "node 2: voter".
     pub fn take_steps(&self) -> Vec<String> {
         self.steps.lock().drain(..).collect()
     }
@@ -133,7 +133,7 @@ impl FakeCluster {
             }
         }
         self.gateway.membership.set_configuration(Configuration { servers });
-        self.record(format!("server {id}: {}", role.name()));
+        self.record(format!("node {id}: {}", role.name()));
         Ok(())
     }
 
@@ -149,7 +149,7 @@ impl FakeCluster {
                 AdminAction::Change(change) => panic!("{change:?}"),
                 AdminAction::Transfer(to) => {
                     let to = to.map_or(2, |id| id.0);
-                    self.record(format!("server {to} leads"));
+                    self.record(format!("node {to} leads"));
                     set_leader(&self.gateway, to);
                     Ok(())
                 }
