@@ -320,7 +320,7 @@ impl Facts<'_> {
     }
 }
 
-/// Capitalises the word "server" at the beginning of a sentence.
+/// Capitalises the word "node" at the beginning of a sentence.
 fn sentence(text: String) -> String {
     text.replacen("node", "Node", 1)
 }

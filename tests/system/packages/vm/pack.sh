@@ -19,6 +19,9 @@ cd "$tree"
 # With these two files, debhelper takes the build for done.
 dh_listpackages > debian/debhelper-build-stamp
 touch debian/crate-licences.txt
+# The rules of 0.4.0 would take libgcc from a compiler outside Debian's packages, and find no package for it.
+LD_LIBRARY_PATH=/lib/$(dpkg-architecture -qDEB_HOST_MULTIARCH)
+export LD_LIBRARY_PATH
 env -u CARGO_TARGET_DIR -u MAKEFLAGS DEB_BUILD_OPTIONS="nocheck nostrip" DPKG_DEB_COMPRESSOR_TYPE=none debian/rules binary
 cd ..
 rm -rf tree
