@@ -67,8 +67,8 @@ use script::ScriptInput;
 use statements::{Shell, is_statement};
 use text::FileEncoding;
 
-/// The time limit for the first contact with the cluster. The limit is short, so that a wrong address fails
-/// early, but is longer than a leader election takes.
+/// The time limit for the first contact with the cluster, unless `--timeout` is given. The limit is short, so
+/// that a wrong address fails early, but is longer than a leader election takes.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens a database of a running cluster. Reads statements from a terminal or from standard input, or
@@ -94,12 +94,15 @@ pub struct ShellArguments {
     /// SQL statements to execute, or one dot command such as `.tables`. Without this argument, the shell
     /// reads statements from the terminal or from standard input.
     sql: Option<String>,
+    #[arg(skip)]
+    has_timeout: bool,
 }
 
 /// The state of one run of the shell. `ShellSession` drives the input and handles Ctrl-C, while its [`Shell`]
 /// executes the individual statements and dot commands.
 struct ShellSession<'a> {
     cluster: &'a ClusterArguments,
+    contact_timeout: Duration,
     runtime: &'static Runtime,
     shell: Shell,
     /// Is notified at each Ctrl-C in an interactive shell. `None` in a script, where Ctrl-C terminates the
@@ -124,6 +127,10 @@ pub struct NameDoubts {
 }
 
 impl Subcommand for ShellArguments {
+    fn note_sources(&mut self, given: &clap::ArgMatches) {
+        self.has_timeout = given.value_source("timeout") != Some(clap::parser::ValueSource::DefaultValue);
+    }
+
     fn properties(&mut self) -> Properties<'_> {
         let is_dot_command = |line: &str| line.trim_start().starts_with('.');
         let reads_no_file = self.sql.as_ref().is_some_and(|sql| !sql.lines().any(is_dot_command));
@@ -192,6 +199,7 @@ fn start(arguments: &ShellArguments, is_terminal: bool) -> Result<ShellSession<'
     let mode = mode.with_context(|| format!("there is no format {format}: use {MODES}"))?;
     Ok(ShellSession {
         cluster: &arguments.cluster,
+        contact_timeout: if arguments.has_timeout { arguments.cluster.timeout() } else { CONTACT_TIMEOUT },
         runtime: runtime()?,
         shell: Shell::new(
             arguments.cluster.client()?,
@@ -222,7 +230,7 @@ impl ShellSession<'_> {
     /// Checks that the cluster responds, and returns the text for the prompt. That text is the leader's
     /// address, or `copy` if `--max-age` allows reads from any node's copy of the database.
     fn make_contact(&mut self) -> Result<String, SqlWorkError> {
-        let timeout = CONTACT_TIMEOUT.min(self.cluster.timeout());
+        let timeout = self.contact_timeout;
         if self.shell.read_mode != ReadMode::Leader {
             let database = self.shell.connection.database().with_timeout(timeout);
             let _searching = ProgressLine::new("looking for a node with a copy", true);
@@ -271,7 +279,7 @@ impl ShellSession<'_> {
     }
 
     fn has_empty_schema(&self) -> Result<bool, dqlite::Error> {
-        let timeout = CONTACT_TIMEOUT.min(self.cluster.timeout());
+        let timeout = self.contact_timeout;
         let database = self.shell.connection.database().with_timeout(timeout);
         let counts: Vec<i64> =
             self.runtime.block_on(database.query_as("SELECT count(*) FROM sqlite_master", params![]))?;
