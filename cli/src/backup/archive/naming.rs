@@ -56,8 +56,9 @@ const UNBOUND: [&str; 5] = [DATABASE, DATABASES, IDLE, SET_NOTE_FILE, RETENTION]
 /// backup of all databases. There, a name such as `cluster` is the subdirectory of a database, and not a
 /// file.
 pub fn is_secret(name: &str, is_set: bool) -> bool {
-    let has_point =
-        ["copy-", "changes-", "deleted-", "untimed-", "ran-"].iter().any(|start| name.starts_with(start));
+    // No reader uses a file that is still being written, or that a crash has left incomplete.
+    let has_point = !name.ends_with(".partial")
+        && ["copy-", "changes-", "deleted-", "untimed-", "ran-"].iter().any(|start| name.starts_with(start));
     UNBOUND.contains(&name) || !is_set && (has_point || [CREATED, CLOSED, DIVERGED, CLUSTER].contains(&name))
 }
 
@@ -109,4 +110,18 @@ pub fn stray(entries: &[StorageEntry]) -> Option<&StorageEntry> {
     let encrypted = entries.iter().filter_map(|entry| Some((end(entry.name.strip_suffix(AGE)?)?, entry)));
     let (index, last) = encrypted.max_by_key(|(index, _)| *index)?;
     entries.iter().all(|entry| entry.name != DATABASES && end(&entry.name) < Some(index)).then_some(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_incomplete_marker_is_no_plain_file_of_an_encrypted_backup() {
+        let listing = |name: String| decrypted(vec![StorageEntry { name, size: 0, modified_ms: 0 }]);
+        for marker in ["deleted-8-1-5", "untimed-8-1-5-9-1-6", "ran-5"] {
+            assert!(listing(format!("{marker}.partial")).is_ok());
+            assert_eq!(listing(marker.into()).err(), Some(PlainFile(marker.into())));
+        }
+    }
 }
