@@ -190,7 +190,7 @@ static void wrong_orders_are_refused(void)
     CHECK_TEXT(dqlite_node_errmsg(node), "couldn't lock the raft directory");
     CHECK(dqlite_node_handover(node), DQLITE_ERROR);
     CHECK_TEXT(dqlite_node_errmsg(node),
-               "this server keeps its role of a voter: it is the only server of its cluster");
+               "this node keeps its role of a voter: it is the only node of its cluster");
 
     CHECK(dqlite_node_stop(node), DQLITE_OK);
     REFUSED(node, dqlite_node_stop(node), DQLITE_MISUSE);

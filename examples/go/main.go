@@ -13,6 +13,9 @@ import (
 )
 
 func main() {
+	if len(os.Args) < 2 {
+		log.Fatal("usage: myapp ADDRESS [NODE]...")
+	}
 	ctx := context.Background()
 	address, others := os.Args[1], os.Args[2:]
 	directory := "/tmp/myapp-go-" + address

@@ -40,7 +40,7 @@ dqlite:
       - name: shop
         machines: [web1, web2]
         user: www-data
-        directory: /srv/shop
+        directory: /srv/shop/v1
         # The path at which the application opens its SQLite database.
         file: /srv/shop/db.sqlite3
         # These commands run before the processes, at every start and every failover. They must be safe to repeat.

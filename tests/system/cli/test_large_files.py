@@ -60,7 +60,7 @@ def test_a_copy_with_malformed_pages_is_not_stored(dqlite, servers, work):
     dqlite(*servers, "app", "CREATE TABLE t AS SELECT 1 AS a, 2 AS b; CREATE INDEX i ON t (a)")
     # The page of the index then belongs to nothing.
     dqlite(*servers, "app", "PRAGMA writable_schema = ON; DELETE FROM sqlite_master WHERE name = 'i'")
-    assert "the copy is damaged" in dqlite("backup", *servers, "app", "--continuous", "place", code=1)
+    assert "base backup is damaged" in dqlite("backup", *servers, "app", "--continuous", "place", code=1)
     assert list((work / "place").glob("copy*")) == []
 
 

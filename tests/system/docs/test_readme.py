@@ -35,7 +35,7 @@ def test_three_nodes_in_c_survive_their_leader(shell, run, stage, work, free_add
 
     def start(address):
         (work / address).mkdir(exist_ok=True)
-        command = work / "cluster", work / address, address
+        command = work / "build/cluster", work / address, address
         return run.start(*command, env={"LD_LIBRARY_PATH": stage.lib}, stderr=subprocess.PIPE, text=True)
 
     def ask(*arguments):

@@ -162,7 +162,7 @@ def test_a_directory_that_only_has_the_same_inode_number_holds_a_copy(files):
     if not count:
         pytest.skip("this file system has no creation times")
     record.write_text(text)
-    assert python('show(connect("volume/db"), "DELETE FROM t")')[0] == "SQLITE_READONLY\n"
+    assert python('show(connect("volume/db"), "DELETE FROM t")')[0] == "SQLITE_READONLY"
 
 
 def test_other_paths_of_a_link_are_no_copies(files):
