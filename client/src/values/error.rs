@@ -116,7 +116,7 @@ pub enum Cause {
     /// The client's servers belong to two different clusters, and neither cluster has more of them than the
     /// other. The text describes both clusters.
     #[error(
-        "the nodes belong to two clusters, and neither has more of them: {0}. Name the nodes of only one"
+        "the servers belong to two clusters, and neither has more of them: {0}. Name the servers of only one"
     )]
     TwoClusters(String),
     /// All of the client's servers now belong to a different cluster than the one that the client first
