@@ -22,7 +22,7 @@ cd "$(dirname "$0")/.."
 
 BUILD_PACKAGES="gcc libc6-dev make pkg-config libsqlite3-dev"
 # CONTRIBUTING.md lists these.
-SMOKE_PACKAGES="age git openssl python3-venv sqlite3 zstd"
+SMOKE_PACKAGES="age git mount openssl python3-venv sqlite3 zstd"
 TEST_PACKAGES="$SMOKE_PACKAGES lz4 g++ libsqlite3-0 libxxhash0 valgrind curl libdqlite0 go-dqlite python3 iproute2 e2fsprogs
 dpkg-dev debhelper lintian mandoc abigail-tools mmdebstrap shellcheck musl-tools systemd buildah fuse3 haproxy
 strace"
