@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use dqlite::internals::node::TrailingStrategy;
+use dqlite::tooling::backups::BACKUPS_DATABASE;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -257,7 +258,10 @@ fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
 fn a_backup_that_finds_itself_damaged_says_so_and_begins_with_a_copy() {
     let sandbox = Sandbox::new();
     let node = with_value("a");
-    sandbox.follow(&node, "backup", &[]).after("copied").stop();
+    let first = sandbox.follow(&node, "backup", &[]).after("copied");
+    // The leader commits the backup's age. If that came after the stop, there would be a real gap.
+    wait_until("the saved age", || node.open(BACKUPS_DATABASE).query("SELECT * FROM backups").is_ok());
+    first.stop();
     fs::write(sandbox.path("backup").join(&files(&sandbox.path("backup"), "copy-")[0]), "damaged").unwrap();
     let mut backup =
         sandbox.follow(&node, "backup", &["--copy-every", "200ms"]).after("damaged").after("copied");
