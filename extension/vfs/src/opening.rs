@@ -217,8 +217,8 @@ impl Opening {
         }
         lock_holder::report_local_file(path);
         if unreplicated::needs_guard(path) {
-            // SAFETY: SQLite's `xOpen` has just opened `self.file`.
-            unsafe { unreplicated::guard(self.routines, path, self.file) };
+            // SAFETY: SQLite's `xOpen` has just opened `self.file` as the main database `self.path`.
+            unsafe { unreplicated::guard(self.routines, path, self.path, self.file) };
         }
         Ok(OK)
     }

@@ -62,6 +62,8 @@ pub struct ActiveStatement {
     pub is_serialization: bool,
     /// Whether the statement is `VACUUM`, or a pragma for the journal. These write, but add no data.
     pub is_maintenance: bool,
+    /// Whether the statement is `VACUUM INTO`.
+    pub is_copy: bool,
 }
 
 /// Allocates strings that SQLite will free. Wraps `sqlite3_mprintf`, which every SQLite version has, so that
@@ -345,17 +347,21 @@ impl Routines {
             // SAFETY: the SQL text of a statement is null or a C string.
             let sql = unsafe { (self.sql)(statement).as_ref().map(|sql| CStr::from_ptr(sql)) };
             let sql = sql.unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+            let mut rest = sql.as_bytes();
+            let mut words = std::iter::from_fn(|| next_token(&mut rest).map(SqlToken::text));
+            let verb = words.next().unwrap_or_default();
             running.push(ActiveStatement {
                 changes_pages: !is_read_only || sql.contains("rollback"),
                 is_check: sql.contains("integrity_check") || sql.contains("quick_check"),
                 may_be_internal: sql.is_empty()
                     || sql.split(|c: char| !c.is_alphanumeric()).any(|word| word == "main"),
                 is_serialization: sql.starts_with("pragma \"") && sql.ends_with("\".page_count"),
-                is_maintenance: match next_token(&mut sql.as_bytes()).map(SqlToken::text) {
-                    Some(b"vacuum") => true,
-                    Some(b"pragma") => sql.contains("journal_mode") || sql.contains("wal_checkpoint"),
+                is_maintenance: match verb {
+                    b"vacuum" => true,
+                    b"pragma" => sql.contains("journal_mode") || sql.contains("wal_checkpoint"),
                     _ => false,
                 },
+                is_copy: verb == b"vacuum" && words.any(|word| word == b"into"),
             });
         }
     }

@@ -8,6 +8,9 @@
 //! These methods look at the statements that the connection is running. The backup API runs none on its
 //! destination, and `VACUUM` only copies data that exists already. Any other statement that writes gets
 //! `SQLITE_READONLY` in place of the lock, before it has changed anything.
+//!
+//! SQLite has two ways to write without asking for that lock. The URI parameter `nolock` is therefore turned
+//! off, and a connection in exclusive locking mode, which would keep a lock for good, gets none.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int, c_void};
@@ -56,12 +59,15 @@ struct GuardedFile {
     original: &'static LocalMethods,
     routines: Routines,
     path: PathBuf,
+    /// The pointer that SQLite has passed to `xOpen`, which identifies the file within its connection.
+    opened_as: *const c_char,
     /// Pointer to the variable in which SQLite keeps the connection that is using the file.
     owner: Cell<*const *mut c_void>,
     /// Whether a transaction reads in WAL mode. Otherwise SQLite takes the write lock only for housekeeping.
     is_reading_wal: Cell<bool>,
-    /// Whether the application has asked for exclusive locking mode, in which SQLite would keep a lock that
-    /// it has got for one purpose, and write without asking again.
+    /// Whether any transaction has read in WAL mode.
+    has_read_wal: Cell<bool>,
+    /// Whether a pragma for this file has asked for exclusive locking mode.
     is_exclusive: Cell<bool>,
 }
 
@@ -89,8 +95,10 @@ pub fn needs_guard(path: &Path) -> bool {
 ///
 /// # Safety
 ///
-/// The `xOpen` of SQLite's own VFS must just have opened `file`.
-pub unsafe fn guard(routines: Routines, path: &Path, file: *mut Sqlite3File) {
+/// The `xOpen` of SQLite's own VFS must just have opened `file` as the main database `opened_as`.
+pub unsafe fn guard(routines: Routines, path: &Path, opened_as: *const c_char, file: *mut Sqlite3File) {
+    // SAFETY: promised by the caller. SQLite reads this parameter only after `xOpen` returns.
+    unsafe { routines.turn_off(opened_as, c"nolock") };
     // SAFETY: that VFS has static tables of methods, each with room for version 3.
     let original = unsafe { &*(*file).methods.cast::<LocalMethods>() };
     let guarded = GuardedFile {
@@ -98,8 +106,10 @@ pub unsafe fn guard(routines: Routines, path: &Path, file: *mut Sqlite3File) {
         original,
         routines,
         path: path.into(),
+        opened_as,
         owner: Cell::new(ptr::null()),
         is_reading_wal: Cell::new(false),
+        has_read_wal: Cell::new(false),
         is_exclusive: Cell::new(false),
     };
     // SAFETY: the file is open, and `close` frees its new methods.
@@ -124,10 +134,29 @@ impl GuardedFile {
         running.iter().any(|each| each.changes_pages) && !running.iter().any(|each| each.is_maintenance)
     }
 
-    /// Decides on a write lock, and reports a refusal.
-    fn refuses(&self) -> bool {
+    /// Returns whether the connection that asks for a lock would keep it, and later write without asking.
+    fn would_keep_lock(&self) -> bool {
+        // SAFETY: the pointer is null, or points to a variable that lives as long as the file.
+        let owner = unsafe { self.owner.get().as_ref() };
+        // A checkpoint while the file closes must not use the connection.
+        let is_housekeeping = self.has_read_wal.get() && !self.is_reading_wal.get();
+        let Some(&owner) = owner.filter(|_| !self.is_exclusive.get() && !is_housekeeping) else {
+            return self.is_exclusive.get();
+        };
+        // A pragma without a schema name also applies to attached files, but only `main` gets to see it.
+        // `VACUUM INTO` attaches its copy, and closes it at once.
+        // SAFETY: the owner is calling a method of this file, and `control` may be called from within it.
+        unsafe {
+            self.routines.name_of(owner, self.opened_as).is_none_or(|name| name != "main")
+                && !self.routines.running(owner).iter().any(|each| each.is_copy)
+                && self.routines.pragma(owner, None, "locking_mode") == "exclusive"
+        }
+    }
+
+    /// Decides on a lock, and reports a refusal. `is_for_writing` is whether it begins a write transaction.
+    fn refuses(&self, is_for_writing: bool) -> bool {
         let decide = || {
-            if !self.is_exclusive.get() && !self.would_store_data() {
+            if !(is_for_writing && self.would_store_data() || self.would_keep_lock()) {
                 return false;
             }
             let reason = format!(
@@ -157,8 +186,7 @@ unsafe extern "C" fn lock(file: *mut Sqlite3File, level: c_int) -> c_int {
     // SAFETY: SQLite calls this method.
     let guarded = unsafe { GuardedFile::of(file) };
     // Without `LOCK_RESERVED` before it, the exclusive lock only serves a recovery or a checkpoint.
-    let may_write = level == LOCK_RESERVED || level > LOCK_SHARED && guarded.is_exclusive.get();
-    if may_write && guarded.refuses() {
+    if level > LOCK_SHARED && guarded.refuses(level == LOCK_RESERVED) {
         return READONLY;
     }
     // SAFETY: SQLite's arguments are forwarded to the original method.
@@ -170,7 +198,7 @@ unsafe extern "C" fn lock_index(file: *mut Sqlite3File, first: c_int, count: c_i
     let guarded = unsafe { GuardedFile::of(file) };
     if (flags, first) == (INDEX_LOCK_EXCLUSIVE, WRITE_LOCK)
         && guarded.is_reading_wal.get()
-        && guarded.refuses()
+        && guarded.refuses(true)
     {
         return READONLY;
     }
@@ -179,6 +207,7 @@ unsafe extern "C" fn lock_index(file: *mut Sqlite3File, first: c_int, count: c_i
     let code = unsafe { original(file, first, count, flags) };
     if code == OK && first >= FIRST_READ_LOCK && matches!(flags, INDEX_LOCK_SHARED | INDEX_UNLOCK_SHARED) {
         guarded.is_reading_wal.set(flags == INDEX_LOCK_SHARED);
+        guarded.has_read_wal.set(true);
     }
     code
 }

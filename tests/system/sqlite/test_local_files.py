@@ -91,6 +91,30 @@ except sqlite3.Error as error:
     assert local(work / "old.db", "SELECT a, user_version FROM o, pragma_user_version") == [(b"\0", 0)]
 
 
+@pytest.mark.parametrize("journal", ["DELETE", "WAL"])
+def test_a_connection_that_would_skip_the_write_lock_cannot_write(locked, work, journal):
+    local(work / "old.db", f"PRAGMA journal_mode = {journal}; CREATE TABLE o AS SELECT 1 AS a")
+    source = """
+exclusive, attach = "PRAGMA locking_mode = EXCLUSIVE", "ATTACH 'old.db' AS old"
+def fails(db, *steps):
+    for sql in steps:
+        try:
+            db.execute(sql).fetchall()
+        except sqlite3.Error:
+            pass
+    attempt(db, "DELETE FROM o")
+    db.close()
+fails(sqlite3.connect("file:old.db?nolock=1", uri=True, isolation_level=None))
+for first, second in (attach, exclusive), (exclusive, attach):
+    for step in "SELECT 1", "VACUUM old", "PRAGMA journal_mode = WAL":
+        fails(connect(":memory:"), first, second, step)
+attempt(connect(":memory:"), f"{exclusive}; CREATE TABLE m (a); VACUUM INTO 'copy.db'")
+"""
+    *failures, backup = results(locked(OPEN_LINK + source))
+    assert len(failures) == 7 and "done" not in failures and backup == "done"
+    assert local(work / "old.db", "SELECT a FROM o") == [(1,)]
+
+
 def test_backups_may_be_created_and_replaced_beside_the_link(locked, work):
     source = """
 link.execute("/* nightly */ VACUUM INTO 'vacuumed.db'")
