@@ -9,7 +9,7 @@
 //!   result would prove nothing, because SQLite always agrees with itself.
 //!
 //! The history has no such result if a row combines a reverted input with a later one, or if an index is
-//! younger than the mistake. The local SQLite must then have the application's version.
+//! younger than the mistake. The local SQLite must then be the only version that has written the database.
 
 use anyhow::Result;
 use dqlite::tooling::sql_text::next_token;
@@ -44,8 +44,8 @@ pub struct Computations {
     formulas: Vec<Formula>,
     /// Whether an index depends on an expression or a collation.
     has_sensitive_index: bool,
-    /// The version of the application's SQLite, unless it is that of the local one.
-    other_version: Option<u32>,
+    /// The versions of SQLite that have written the database.
+    versions: Vec<u32>,
 }
 
 /// Returns the tokens in all parentheses that follow AS, which are the expressions of generated columns.
@@ -68,7 +68,12 @@ fn generating_tokens(sql: &str) -> Vec<String> {
 
 impl Computations {
     /// Reads the computations of `table` from a state that has it.
-    pub fn read(db: &Connection, catalog: &Catalog, table: &Table, version: u32) -> Result<Computations> {
+    pub fn read(
+        db: &Connection,
+        catalog: &Catalog,
+        table: &Table,
+        versions: Vec<u32>,
+    ) -> Result<Computations> {
         let columns: Vec<(String, String, i64)> = all(db, COLUMNS, [&table.name], |row| row.try_into())?;
         let columns_of = |kind| columns.iter().filter(move |column| column.2 == kind).map(|column| &column.0);
         let generating = generating_tokens(&table.sql);
@@ -113,23 +118,31 @@ impl Computations {
                 formulas.push(formula(format!("the entries of the index {name}"), sql, &words, Vec::new()));
             }
         }
-        let other_version =
-            Some(version).filter(|version| version.cast_signed() != rusqlite::version_number());
-        Ok(Computations { table: table.name.clone(), formulas, has_sensitive_index, other_version })
+        Ok(Computations { table: table.name.clone(), formulas, has_sensitive_index, versions })
+    }
+
+    fn has_other_version(&self) -> bool {
+        self.versions.iter().any(|version| version.cast_signed() != rusqlite::version_number())
     }
 
     fn remedy(&self) -> String {
-        let Some(version) = self.other_version else {
+        if !self.has_other_version() {
             return "If the application overrides a function or a collation, load it with --extension".into();
-        };
-        format!(
-            "This program uses SQLite {}. Run it on a machine with SQLite {}.{}.{}, which has last written \
-             the database",
-            rusqlite::version(),
-            version / 1_000_000,
-            version / 1000 % 1000,
-            version % 1000
-        )
+        }
+        let text =
+            |number: &u32| format!("{}.{}.{}", number / 1_000_000, number / 1000 % 1000, number % 1000);
+        let local = rusqlite::version();
+        match &Vec::from_iter(self.versions.iter().map(text))[..] {
+            [only] => format!(
+                "This program uses SQLite {local}. Run it on a machine with SQLite {only}, which has written \
+                 the database"
+            ),
+            several => format!(
+                "This program uses SQLite {local}, and the database was written by {}. Use --print-sql, and \
+                 run that SQL with the application's SQLite",
+                several.join(" and ")
+            ),
+        }
     }
 
     /// Returns a conflict if the local SQLite disagrees with the table's indexes in `state`. For a table with
@@ -154,8 +167,7 @@ impl Computations {
         key: &[StoredValue],
         known: &[(&OpenState, &[StoredValue])],
     ) -> Result<Option<String>> {
-        for formula in
-            self.formulas.iter().filter(|formula| formula.has_results || self.other_version.is_some())
+        for formula in self.formulas.iter().filter(|formula| formula.has_results || self.has_other_version())
         {
             let Some(result) = formula.read(db, key)? else { continue };
             let mut reference = None;
@@ -175,7 +187,7 @@ impl Computations {
                 Some(row) if row != result => {
                     return Ok(Some(format!("{name} would not be what they were. {}", self.remedy())));
                 }
-                None if self.other_version.is_some() => {
+                None if self.has_other_version() => {
                     return Ok(Some(format!(
                         "{name} would be new, and cannot be checked. {}",
                         self.remedy()

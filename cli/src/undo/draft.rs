@@ -186,8 +186,8 @@ impl Draft {
         let last_earlier = earlier.iter().rfind(|state| state.catalog.table(name).is_some());
         let state = last_earlier.filter(|_| table.is_dropped).unwrap_or(newest);
         let definition = table.current.as_ref().unwrap_or(&table.original);
-        let computations =
-            Computations::read(&state.db, &state.catalog, definition, mirror.sqlite_version())?;
+        let versions = Vec::from_iter(mirror.sqlite_versions.iter().copied());
+        let computations = Computations::read(&state.db, &state.catalog, definition, versions)?;
         let updates = table.has_rows_to(Action::Update);
         let sources = earlier.iter().filter(|_| updates || table.has_rows_to(Action::Insert));
         let target = (updates || table.has_rows_to(Action::Delete)).then_some(*newest);

@@ -3,9 +3,11 @@
 import json
 import os
 import re
+import sqlite3
 import subprocess
 import threading
 import time
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import pairwise
@@ -412,6 +414,20 @@ def test_values_that_another_sqlite_computes_differently_are_refused(shop, run, 
         shop.undo("--index", deletion, "--yes")
         assert shop.rows(f"SELECT a, b, c FROM {name}") == [(1, 6, 1)]
     assert shop.rows("PRAGMA integrity_check") == [("ok",)]
+
+
+def test_a_later_write_of_the_shell_does_not_hide_the_applications_sqlite(shop, work):
+    with closing(sqlite3.connect(work / "app.db")) as db:
+        db.executescript("CREATE TABLE line (a, b, g AS (a * b) STORED); INSERT INTO line VALUES (1, 1)")
+    with open(work / "app.db", "r+b") as file:
+        file.seek(96)
+        file.write((3_999_000).to_bytes(4))
+    shop.dqlite("restore", *shop.servers, "--from-file=app.db", "--to-database=shop", "--yes")
+    shop.commit("CREATE TABLE of_the_operator (a)")
+    mistake = shop.commit("UPDATE line SET a = 2")
+    shop.commit("UPDATE line SET b = 3")
+    assert "and 3.999.0. Use --print-sql" in shop.refusal("--index", mistake)
+    assert "UPDATE" in shop.undo("--index", mistake, "--print-sql")
 
 
 def test_an_sqlite_that_cannot_read_the_schema_is_named(shop, run, work, monkeypatch):

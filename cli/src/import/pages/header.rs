@@ -100,6 +100,11 @@ impl HeaderPage {
         self.get(SCHEMA_COOKIE).wrapping_sub(before.get(SCHEMA_COOKIE))
     }
 
+    /// Returns whether any statement has ever changed the schema.
+    pub fn has_had_schema(&self) -> bool {
+        self.get(SCHEMA_COOKIE) != 0
+    }
+
     /// Returns the version of the SQLite that has last written this page, such as 3040001 for 3.40.1.
     pub fn sqlite_version(&self) -> u32 {
         self.get(SQLITE_VERSION)
@@ -114,7 +119,7 @@ impl HeaderPage {
     /// digest, as the original database.
     pub fn replacing(&self, before: &HeaderPage, size: u32) -> HeaderPage {
         let differs = |offset| self.get(offset) != before.get(offset);
-        if before.get(SCHEMA_COOKIE) == 0 && differs(SCHEMA_COOKIE) && differs(CHANGE_COUNTER) {
+        if !before.has_had_schema() && differs(SCHEMA_COOKIE) && differs(CHANGE_COUNTER) {
             return self.following(self, 0, size);
         }
         self.following(before, 1, size)

@@ -7,6 +7,7 @@
 //! [digest]: ../../../../docs/internals/glossary.md#digest
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
@@ -77,6 +78,9 @@ pub struct Mirror {
     pub index: u64,
     pub time_ms: u64,
     header: HeaderPage,
+    /// The versions of SQLite that have written the header of any state so far. The last one need not be the
+    /// application's, because the operator's shell writes with the SQLite of the leader.
+    pub sqlite_versions: BTreeSet<u32>,
     /// The pages that the unfinished step has written, and their effect on the digest.
     written: Vec<u32>,
     digest_change: DigestChange,
@@ -95,6 +99,7 @@ impl Mirror {
             index: 0,
             time_ms: 0,
             header: HeaderPage([0; PAGE_SIZE]),
+            sqlite_versions: BTreeSet::new(),
             written: Vec::new(),
             digest_change: DigestChange::default(),
         })
@@ -108,11 +113,6 @@ impl Mirror {
     /// Returns the digest of the current state, or `None` if the database is deleted.
     pub fn digest(&self) -> Option<u64> {
         self.digest.reported()
-    }
-
-    /// Returns the version of the SQLite that has last written the header, which is the application's.
-    pub fn sqlite_version(&self) -> u32 {
-        self.header.sqlite_version()
     }
 
     /// Returns a layer that keeps the current state.
@@ -177,6 +177,8 @@ impl Mirror {
         if changes_schema || self.written.contains(&1) {
             let before = self.header.clone();
             self.file.read(1, &mut self.header.0)?;
+            // The header of a database without a schema may come from the node that has created it.
+            self.sqlite_versions.extend(self.header.has_had_schema().then(|| self.header.sqlite_version()));
             changes_schema |=
                 SCHEMA_FIELDS.iter().any(|at| self.header.0[*at..][..4] != before.0[*at..][..4]);
             schema_changes = self.header.schema_changes_since(&before);
