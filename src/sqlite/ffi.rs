@@ -17,6 +17,7 @@ pub const SQLITE_DBCONFIG_DEFENSIVE: c_int = 1010;
 pub const SQLITE_DBCONFIG_WRITABLE_SCHEMA: c_int = 1011;
 pub const SQLITE_INNOCUOUS: c_int = 0x20_0000;
 pub const SQLITE_PREPARE_NO_VTAB: c_uint = 4;
+pub const SQLITE_STMTSTATUS_MEMUSED: c_int = 99;
 pub const SQLITE_STMTSTATUS_REPREPARE: c_int = 5;
 pub const SQLITE_SUBTYPE: c_int = 0x10_0000;
 pub const SQLITE_TRACE_ROW: c_uint = 4;
@@ -62,7 +63,8 @@ mod tests {
         compare! {
             SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE SQLITE_DBCONFIG_DEFENSIVE SQLITE_DBCONFIG_WRITABLE_SCHEMA
             SQLITE_INNOCUOUS SQLITE_PREPARE_NO_VTAB SQLITE_SUBTYPE SQLITE_VTAB_DIRECTONLY
-            SQLITE_TXN_NONE SQLITE_TXN_READ SQLITE_TXN_WRITE SQLITE_STMTSTATUS_REPREPARE
+            SQLITE_TXN_NONE SQLITE_TXN_READ SQLITE_TXN_WRITE
+            SQLITE_STMTSTATUS_MEMUSED SQLITE_STMTSTATUS_REPREPARE
             sqlite3_auto_extension sqlite3_database_file_object sqlite3_hard_heap_limit64 sqlite3_prepare_v3
             sqlite3_set_last_insert_rowid sqlite3_stmt_isexplain sqlite3_txn_state
         }
