@@ -361,7 +361,7 @@ impl Read for Exact {
 }
 
 /// A reader that treats the end of the file as an error. It feeds the LZ4 decoder, which would otherwise
-/// accept a frame that is cut off between two blocks and so lacks its checksum.
+/// accept an empty file, and not say that a frame is cut off.
 struct Complete<R>(R);
 
 impl<R: Read> Read for Complete<R> {

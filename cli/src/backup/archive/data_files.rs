@@ -59,9 +59,8 @@ fn decoder(file: Plaintext) -> Decoder {
 
 /// A reader that treats the end of its file as an error.
 ///
-/// If a file is truncated between two blocks, the LZ4 decoder would mistake the end of the file for the end
-/// of the frame. In an intact file, the decoder finds the frame's end marker and never reads up to the end of
-/// the file.
+/// The LZ4 decoder would accept an empty file, and not say that a frame is cut off. In an intact file, it
+/// finds the frame's end marker and never reads up to the end of the file.
 struct EofIsError {
     file: Plaintext,
     /// The first bytes of the file, up to and including the LZ4 flags.
