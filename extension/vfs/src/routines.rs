@@ -60,10 +60,16 @@ pub struct ActiveStatement {
     pub may_be_internal: bool,
     /// Whether this is the statement that `sqlite3_serialize` keeps running while it copies the pages.
     pub is_serialization: bool,
-    /// Whether the statement is `VACUUM`, or a pragma for the journal. These write, but add no data.
-    pub is_maintenance: bool,
-    /// Whether the statement is `VACUUM INTO`.
-    pub is_copy: bool,
+    pub maintenance: Option<Maintenance>,
+}
+
+/// A statement that writes, but adds no data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Maintenance {
+    /// `PRAGMA journal_mode` or `PRAGMA wal_checkpoint`.
+    Journal,
+    Vacuum,
+    VacuumInto,
 }
 
 /// Allocates strings that SQLite will free. Wraps `sqlite3_mprintf`, which every SQLite version has, so that
@@ -349,19 +355,20 @@ impl Routines {
             let sql = sql.unwrap_or_default().to_string_lossy().to_ascii_lowercase();
             let mut rest = sql.as_bytes();
             let mut words = std::iter::from_fn(|| next_token(&mut rest).map(SqlToken::text));
-            let verb = words.next().unwrap_or_default();
             running.push(ActiveStatement {
                 changes_pages: !is_read_only || sql.contains("rollback"),
                 is_check: sql.contains("integrity_check") || sql.contains("quick_check"),
                 may_be_internal: sql.is_empty()
                     || sql.split(|c: char| !c.is_alphanumeric()).any(|word| word == "main"),
                 is_serialization: sql.starts_with("pragma \"") && sql.ends_with("\".page_count"),
-                is_maintenance: match verb {
-                    b"vacuum" => true,
-                    b"pragma" => sql.contains("journal_mode") || sql.contains("wal_checkpoint"),
-                    _ => false,
+                maintenance: match words.next() {
+                    Some(b"vacuum") if words.any(|word| word == b"into") => Some(Maintenance::VacuumInto),
+                    Some(b"vacuum") => Some(Maintenance::Vacuum),
+                    Some(b"pragma") if sql.contains("journal_mode") || sql.contains("wal_checkpoint") => {
+                        Some(Maintenance::Journal)
+                    }
+                    _ => None,
                 },
-                is_copy: verb == b"vacuum" && words.any(|word| word == b"into"),
             });
         }
     }

@@ -31,7 +31,7 @@ use super::file::{
     CONTROL_OWNER, CONTROL_PRAGMA, FIRST_READ_LOCK, INDEX_LOCK_EXCLUSIVE, INDEX_LOCK_SHARED,
     INDEX_UNLOCK_SHARED, LOCK_SHARED, WRITE_LOCK,
 };
-use super::routines::Routines;
+use super::routines::{Maintenance, Routines};
 
 /// `SQLITE_LOCK_RESERVED`, with which a write transaction begins unless the file is in WAL mode.
 const LOCK_RESERVED: c_int = 2;
@@ -125,38 +125,40 @@ impl GuardedFile {
         unsafe { &*(*file).methods.cast() }
     }
 
-    /// Returns whether the connection that asks for a write lock would store data.
-    fn would_store_data(&self) -> bool {
+    /// Returns whether the connection may get a lock above `LOCK_SHARED`. `is_for_writing` is whether the
+    /// lock begins a write transaction.
+    fn allows(&self, is_for_writing: bool) -> bool {
         // SAFETY: the pointer is null, or points to a variable that lives as long as the file.
-        let Some(&owner) = (unsafe { self.owner.get().as_ref() }) else { return true };
-        // SAFETY: the owner is open, because it is calling a method of this file.
+        let Some(&owner) = (unsafe { self.owner.get().as_ref() }) else { return !is_for_writing };
+        // SAFETY: the owner exists, because it is calling a method of this file.
         let running = unsafe { self.routines.running(owner) };
-        running.iter().any(|each| each.changes_pages) && !running.iter().any(|each| each.is_maintenance)
-    }
-
-    /// Returns whether the connection that asks for a lock would keep it, and later write without asking.
-    fn would_keep_lock(&self) -> bool {
-        // SAFETY: the pointer is null, or points to a variable that lives as long as the file.
-        let owner = unsafe { self.owner.get().as_ref() };
-        // A checkpoint while the file closes must not use the connection.
-        let is_housekeeping = self.has_read_wal.get() && !self.is_reading_wal.get();
-        let Some(&owner) = owner.filter(|_| !self.is_exclusive.get() && !is_housekeeping) else {
-            return self.is_exclusive.get();
-        };
-        // A pragma without a schema name also applies to attached files, but only `main` gets to see it.
-        // `VACUUM INTO` attaches its copy, and closes it at once.
+        let runs = |kind| running.iter().any(|each| each.maintenance == Some(kind));
+        // `VACUUM INTO` closes its copy at once, and so cannot keep the lock.
+        if runs(Maintenance::VacuumInto) {
+            return true;
+        }
+        // `VACUUM` runs further statements. A pragma does not, but stays running until its row is fetched.
+        let adds_data = running.iter().any(|each| each.changes_pages && each.maintenance.is_none());
+        if self.is_exclusive.get() || is_for_writing && adds_data && !runs(Maintenance::Vacuum) {
+            return false;
+        }
+        // During the last checkpoint, the connection may be half closed, and must not run a pragma.
+        let is_closing = self.has_read_wal.get() && !self.is_reading_wal.get() && !runs(Maintenance::Journal);
+        if is_closing && !is_for_writing {
+            return true;
+        }
+        // `PRAGMA locking_mode` without a schema name applies to attached files too, but only `main` sees it.
         // SAFETY: the owner is calling a method of this file, and `control` may be called from within it.
         unsafe {
-            self.routines.name_of(owner, self.opened_as).is_none_or(|name| name != "main")
-                && !self.routines.running(owner).iter().any(|each| each.is_copy)
-                && self.routines.pragma(owner, None, "locking_mode") == "exclusive"
+            self.routines.name_of(owner, self.opened_as).is_some_and(|name| name == "main")
+                || self.routines.pragma(owner, None, "locking_mode") == "normal"
         }
     }
 
-    /// Decides on a lock, and reports a refusal. `is_for_writing` is whether it begins a write transaction.
+    /// Decides on a lock, and reports a refusal.
     fn refuses(&self, is_for_writing: bool) -> bool {
         let decide = || {
-            if !(is_for_writing && self.would_store_data() || self.would_keep_lock()) {
+            if self.allows(is_for_writing) {
                 return false;
             }
             let reason = format!(

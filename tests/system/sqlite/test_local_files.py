@@ -106,12 +106,16 @@ def fails(db, *steps):
     db.close()
 fails(sqlite3.connect("file:old.db?nolock=1", uri=True, isolation_level=None))
 for first, second in (attach, exclusive), (exclusive, attach):
-    for step in "SELECT 1", "VACUUM old", "PRAGMA journal_mode = WAL":
+    for step in "SELECT 1", "VACUUM old", "PRAGMA journal_mode = WAL", "PRAGMA journal_mode = OFF":
         fails(connect(":memory:"), first, second, step)
+unfetched = (db := connect("old.db")).execute("PRAGMA journal_mode")
+fails(db)
+del unfetched
+fails(connect(":memory:"), attach, "PRAGMA journal_mode = DELETE", exclusive, "VACUUM old")
 attempt(connect(":memory:"), f"{exclusive}; CREATE TABLE m (a); VACUUM INTO 'copy.db'")
 """
     *failures, backup = results(locked(OPEN_LINK + source))
-    assert len(failures) == 7 and "done" not in failures and backup == "done"
+    assert len(failures) == 11 and "done" not in failures and backup == "done"
     assert local(work / "old.db", "SELECT a FROM o") == [(1,)]
 
 
