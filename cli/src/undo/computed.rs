@@ -9,7 +9,7 @@
 //!   result would prove nothing, because SQLite always agrees with itself.
 //!
 //! The history has no such result if a row combines a reverted input with a later one, or if an index is
-//! younger than the mistake. The local SQLite must then be the only version that has written the database.
+//! younger than the mistake. The local SQLite must then be the only version that the history's headers name.
 
 use anyhow::Result;
 use dqlite::tooling::sql_text::next_token;
@@ -121,28 +121,25 @@ impl Computations {
         Ok(Computations { table: table.name.clone(), formulas, has_sensitive_index, versions })
     }
 
+    /// Returns the versions that have written the database and are not the local one, such as "3.45.1".
+    fn other_versions(&self) -> impl Iterator<Item = String> {
+        let others = self.versions.iter().filter(|number| number.cast_signed() != rusqlite::version_number());
+        others.map(|number| format!("{}.{}.{}", number / 1_000_000, number / 1000 % 1000, number % 1000))
+    }
+
     fn has_other_version(&self) -> bool {
-        self.versions.iter().any(|version| version.cast_signed() != rusqlite::version_number())
+        self.other_versions().next().is_some()
     }
 
     fn remedy(&self) -> String {
         if !self.has_other_version() {
             return "If the application overrides a function or a collation, load it with --extension".into();
         }
-        let text =
-            |number: &u32| format!("{}.{}.{}", number / 1_000_000, number / 1000 % 1000, number % 1000);
-        let local = rusqlite::version();
-        match &Vec::from_iter(self.versions.iter().map(text))[..] {
-            [only] => format!(
-                "This program uses SQLite {local}. Run it on a machine with SQLite {only}, which has written \
-                 the database"
-            ),
-            several => format!(
-                "This program uses SQLite {local}, and the database was written by {}. Use --print-sql, and \
-                 run that SQL with the application's SQLite",
-                several.join(" and ")
-            ),
-        }
+        format!(
+            "This program uses SQLite {}. Run it on a machine with SQLite {}, which has written the database",
+            rusqlite::version(),
+            Vec::from_iter(self.other_versions()).join(" or ")
+        )
     }
 
     /// Returns a conflict if the local SQLite disagrees with the table's indexes in `state`. For a table with
@@ -186,6 +183,12 @@ impl Computations {
             match reference {
                 Some(row) if row != result => {
                     return Ok(Some(format!("{name} would not be what they were. {}", self.remedy())));
+                }
+                None if self.versions.len() > 1 => {
+                    return Ok(Some(format!(
+                        "{name} would be new, and cannot be checked, because several versions of SQLite have \
+                         written the database. Use --print-sql, and run that with the application's SQLite"
+                    )));
                 }
                 None if self.has_other_version() => {
                     return Ok(Some(format!(

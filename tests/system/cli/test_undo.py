@@ -426,7 +426,7 @@ def test_a_later_write_of_the_shell_does_not_hide_the_applications_sqlite(shop, 
     shop.commit("CREATE TABLE of_the_operator (a)")
     mistake = shop.commit("UPDATE line SET a = 2")
     shop.commit("UPDATE line SET b = 3")
-    assert "and 3.999.0. Use --print-sql" in shop.refusal("--index", mistake)
+    assert "several versions of SQLite" in shop.refusal("--index", mistake)
     assert "UPDATE" in shop.undo("--index", mistake, "--print-sql")
 
 
