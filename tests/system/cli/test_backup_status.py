@@ -90,6 +90,26 @@ def test_a_dead_backup_is_late_until_it_is_retired_whatever_else_copies_the_data
     dqlite("backup", "verify", "dead")
 
 
+def test_a_retirement_names_the_node_that_it_could_not_reach(serve, dqlite):
+    cluster = serve(3)
+    cluster.exec("CREATE TABLE t (v)")
+    dqlite("backup", "-s", cluster.servers, "--all", "all")
+    (backup,) = status(dqlite, cluster.servers)["continuous_backups"]
+    follower = next(member for member in cluster.members if member is not cluster.leader())
+    follower.kill()
+    output = dqlite("backup", "-s", cluster.servers, "--retire", backup["location"])
+    assert f"{follower.address} was not asked" in output
+
+
+def test_a_backup_that_is_not_monitored_is_logged(serve, dqlite):
+    cluster = serve(1)
+    cluster.exec("CREATE TABLE t (v)")
+    for number in range(33):
+        dqlite("backup", "-s", cluster.servers, "--all", f"all{number}")
+    wait_for("the warning", lambda: cluster.leader().traced("a backup is not monitored"))
+    assert len(locations(status(dqlite, cluster.servers))) == 32
+
+
 def test_reports_are_not_saved_again_at_once(serve, dqlite):
     cluster = serve(1)
     for number in range(5):
