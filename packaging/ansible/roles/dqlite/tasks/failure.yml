@@ -26,6 +26,7 @@
     stdin: "{{ lookup('file', 'move-back.sh') }}"
     chdir: /
   when: inventory_hostname == dqlite_app.move_from
+  register: dqlite_move_back
   changed_when: true
 
 - name: Give the file its former permissions

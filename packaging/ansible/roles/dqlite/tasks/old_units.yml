@@ -24,3 +24,4 @@
     msg: >-
       {{ dqlite_failure }} The data is in the ordinary SQLite file {{ dqlite_app.file }} on {{ dqlite_app.move_from }}, and
       the old units run again. Correct the cause, and repeat this command.
+      {{ hostvars[dqlite_app.move_from].dqlite_move_back.stdout | default('') }}
