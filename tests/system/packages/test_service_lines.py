@@ -24,6 +24,7 @@ split_service = runpy.run_path(str(FILTER))["split_service"]
         (["Environment=A=1 \\", " B=2\nEnvironment=A=3"], {"A": "3", "B": "2"}, []),
         (["Environment=A=1", "Environment=", "Environment=B=2"], {"B": "2"}, ["Environment="]),
         (["Environment=A=1 B=2 'A=%d/a key'"], {"B": "2"}, ["Environment='A=%d/a key'"]),
+        (["Environment=A=%H B=a%%hb"], {"B": "a%hb"}, ["Environment=A=%H"]),
         ("Environment=A=1", {"A": "1"}, []),
     ],
 )
@@ -31,7 +32,8 @@ def test_variables_have_the_values_that_systemd_would_give_them(service, variabl
     assert split_service(service) == {"variables": variables, "lines": lines}
 
 
-def test_an_open_quote_is_refused_without_showing_the_value():
-    with pytest.raises(ValueError, match="quote") as refusal:
-        split_service(['Environment="A=secret'])
+@pytest.mark.parametrize(("assignment", "reason"), [('"A=secret', "quote"), ("A=secret%hx", "write %%")])
+def test_an_unclear_value_is_refused_without_showing_it(assignment, reason):
+    with pytest.raises(ValueError, match=reason) as refusal:
+        split_service([f"Environment={assignment}"])
     assert "secret" not in str(refusal.value)

@@ -79,10 +79,10 @@ def check_django_and_gitea(site, yaml):
     (shop,), (gitea,) = (
         yaml.safe_load(blocks(f"Describe {what}", GUIDE)["yaml"]) for what in ("the site", "Gitea")
     )
-    site.settings |= {"dqlite_applications": [shop, gitea], "shop_secret": site.encrypt("a-$ecret")}
-    assert "a-$ecret" not in site.play(f"{NEW_CLUSTER} --diff")
+    site.settings |= {"dqlite_applications": [shop, gitea], "shop_secret": site.encrypt("a-$ecr%et")}
+    assert "a-$ecr%et" not in site.play(f"{NEW_CLUSTER} --diff")
     assert page(site, "shop", "8000/health") == "ok"
-    assert "='a-$ecret'" in site["web1"]("cat /etc/dqlite/applications/shop.env")
+    assert "='a-$ecr%et'" in site["web1"]("cat /etc/dqlite/applications/shop.env")
 
     # Gitea's account survives a failover.
     holder = site.holder("gitea")

@@ -5,7 +5,8 @@ Of an `EnvironmentFile=`, that command shows only the path. The two have differe
 reads the assignments as systemd does. For example, `Environment=A=1 "B=x y"` sets A to `1` and B to `x y`.
 
 An assignment with a specifier, such as `KEY_FILE=%d/key`, stays in the unit, because systemd expands
-specifiers only there.
+specifiers only there. But a random secret such as `a%hb` has what looks like one, and would be changed and
+shown. So a specifier must be followed by a slash, or be the whole value.
 """
 
 import codecs
@@ -58,7 +59,10 @@ def split_service(service: list[str] | str) -> dict[str, object]:
             lines.append(line)
         for word in re.findall(WORD, value):
             name, is_assignment, content = decode(word).partition("=")
-            if re.search("%[a-zA-Z]", word.replace("%%", "")):
+            marked = decode(word.replace("%%", "_")).partition("=")[2]
+            if re.search("%[a-zA-Z]", marked):
+                if len(marked) > len("%h") and re.search("%[a-zA-Z](?!/)", marked):
+                    raise ValueError(f"the value of {name} in service has a percent sign: write %% for it")
                 variables.pop(name, None)
                 lines.append(f"Environment={word}")
             elif is_assignment:
