@@ -96,17 +96,18 @@
           register: dqlite_move
           failed_when: false
 
-    - name: Start its old units again if the file was not moved
-      ansible.builtin.include_tasks: old_units.yml
-      vars:
-        dqlite_failure: "{{ hostvars[dqlite_app.move_from].dqlite_move.stderr }}"
-      when: dqlite_moves and hostvars[dqlite_app.move_from].dqlite_move.rc | default(1) != 0
-
+    # This comes first, because the old units would make an uploaded copy outdated.
     - name: Record that the move has ended
       ansible.builtin.file:
         path: /var/lib/dqlite-ansible/{{ dqlite_name }}.moving
         state: absent
       when: dqlite_runs_here and (dqlite_path.is_sqlite_file or dqlite_path.is_moving)
+
+    - name: Start its old units again if the file was not moved
+      ansible.builtin.include_tasks: old_units.yml
+      vars:
+        dqlite_failure: "{{ hostvars[dqlite_app.move_from].dqlite_move.stderr }}"
+      when: dqlite_moves and hostvars[dqlite_app.move_from].dqlite_move.rc | default(1) != 0
 
     # These two files only point to the cluster. The test keeps a SQLite file that has appeared since the checks.
     - name: Remove the kind of link that it does not use
@@ -190,6 +191,14 @@
 
         - name: Run it
           ansible.builtin.include_tasks: unit.yml
+
+    # Otherwise the next step could accept an instance that is about to stop.
+    - name: Stop it on the machines that it has left
+      ansible.builtin.systemd:
+        name: "{{ dqlite_unit }}"
+        state: stopped
+        enabled: false
+      when: not dqlite_runs_here and dqlite_name in dqlite_machine.instances
 
     - name: Wait until it works
       ansible.builtin.include_tasks: working.yml

@@ -67,6 +67,8 @@
       {{ not dqlite_needs_empty_place and not dqlite_new_backup | bool and dqlite_owner.backup | default('unknown') != '' }}
     dqlite_is_bucket: "{{ dqlite_backup.place.startswith('s3://') }}"
     dqlite_listing: "{{ dqlite_bucket.stdout | default('{}', true) | from_json }}"
+    # A mistyped place must not pass because the bucket cannot be listed from here.
+    dqlite_is_unseen_place: "{{ 'backup' in dqlite_owner and dqlite_bucket.rc | default(0) != 0 }}"
     dqlite_place_is_empty: >-
       {{ dqlite_listing.code | default('') == 'empty' if dqlite_is_bucket
          else not hostvars[dqlite_backup.machine].dqlite_machine.backup_has_files }}
@@ -108,7 +110,7 @@
       ansible.builtin.command: dqlite database list --json --timeout=10s
       environment: "{{ dqlite_operator }}"
       register: dqlite_backed_up
-      when: dqlite_needs_history and dqlite_place_is_empty
+      when: dqlite_needs_history and (dqlite_place_is_empty or dqlite_is_unseen_place)
       check_mode: false
       changed_when: false
       failed_when: false
@@ -156,6 +158,7 @@
       {{ dqlite_backup.machine }} finds no backup at {{ dqlite_backup.place }}, so nothing was changed. A new one could
       not restore or undo anything earlier. Correct the place, mount its disk, or copy the old backup there. To start a
       new backup, add -e dqlite_new_backup=true.
+      {{ (dqlite_bucket.stdout | default('{}', true) | from_json).error | default('') }}
   when: dqlite_loses_history
 
 - name: Read the checksums of the rights and the certificate

@@ -81,4 +81,14 @@ dqlite_checks:
 # A second backup that has stopped, while the role's own is recent, is shown but does not fail the run.
 dqlite_has_only_late_backups: >-
   {{ dqlite_status.findings | default([]) | selectattr('severity', 'eq', 'problem') | map(attribute='code')
-     | unique | list == ['backup_late'] }}
+     | unique | list == ['backup_late']
+     and dqlite_own_place in dqlite_backup_places | map('first') | list
+     and [dqlite_own_place, true] not in dqlite_backup_places }}
+# Each backup of each database as [place, whether it is late]. Status names a bucket with its server, as in s3://b@host.
+dqlite_backup_places: >-
+  {% set found = [] -%}
+  {% for each in dqlite_status.continuous_backups -%}
+  {% set _ = found.append([each.location | regex_replace('@[^/]*', ''), each.age_ms > 300000]) -%}
+  {% endfor -%}
+  {{ found }}
+dqlite_own_place: "{{ dqlite_backup_location | regex_replace('@[^/]*', '') }}"
