@@ -106,7 +106,7 @@ def test_a_backup_that_is_not_monitored_is_logged(serve, dqlite):
     cluster.exec("CREATE TABLE t (v)")
     for number in range(33):
         dqlite("backup", "-s", cluster.servers, "--all", f"all{number}")
-    wait_for("the warning", lambda: cluster.leader().traced("a backup is not monitored"))
+    wait_for("the warning", lambda: "a backup is not monitored" in cluster.leader().log.read_text())
     assert len(locations(status(dqlite, cluster.servers))) == 32
 
 
