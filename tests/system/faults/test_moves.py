@@ -177,6 +177,8 @@ def test_move_with_force_gets_a_leader_although_a_process_keeps_the_old_address(
     original.pause()
     cluster.members[2] = copy = copy_of(original, free_address())
     copy.id = original.id
+    # As on a cloned disk. A node that knows that its files were copied does not vote.
+    (copy.directory / "file-identity").unlink()
     try:
         copy.start()
         wait_for("the end of the leadership", lambda: cluster.find_leader() is None)
