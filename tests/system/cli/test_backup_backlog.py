@@ -2,10 +2,12 @@
 
 import contextlib
 import itertools
+import json
 import signal
 import sqlite3
 import subprocess
 import time
+from datetime import datetime
 
 import pytest
 
@@ -31,16 +33,17 @@ def test_a_stop_stores_that_change_with_its_own_time(serve, dqlite, stage, work)
     suspend(backup)
     for _ in range(BACKLOG_MB):
         cluster.exec("UPDATE t SET n = randomblob(1000000)", "other")
+    before_commit = int(time.time())
     cluster.exec("UPDATE t SET n = 1", "app")
     after_commit = int(time.time()) + 3
     wait_for("a later time", lambda: time.time() > after_commit)
     backup.terminate()
     backup.send_signal(signal.SIGCONT)
     assert backup.wait(PATIENCE_S) == -signal.SIGTERM
-    for moment in "now", time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(after_commit)):
-        dqlite("restore", "--from-backup", "backup", "--at", moment, "--to-file", "app.db", "--yes")
-        with contextlib.closing(sqlite3.connect(work / "app.db")) as file:
-            assert file.execute("SELECT n FROM t").fetchall() == [(1,)], moment
+    restored = json.loads(dqlite("restore", "--from-backup=backup", "--at=now", "--to-file=app.db", "--json"))
+    assert before_commit <= datetime.fromisoformat(f"{restored['time']}Z").timestamp() <= after_commit
+    with contextlib.closing(sqlite3.connect(work / "app.db")) as file:
+        assert file.execute("SELECT n FROM t").fetchall() == [(1,)]
 
 
 @pytest.mark.takes(15)
