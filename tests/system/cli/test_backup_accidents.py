@@ -11,6 +11,7 @@ import threading
 import time
 from collections import Counter
 from contextlib import closing
+from datetime import datetime
 
 import pytest
 
@@ -21,6 +22,8 @@ from logs import whole_lines
 
 MINUTE, HOUR, DAY = 60, 3600, 86400
 YEAR = 365 * DAY
+# BACKUPS_DATABASE in protocol/src/config.rs. The leader updates it when a backup has advanced by 10 minutes.
+SAVED_AGES = "dqlite_limits_7f3a9c1e.lock_7f3a9c1e"
 LONG = pytest.mark.long
 # "cron" runs `--all` once for each update. "one" and "all" keep running.
 SCENES = [f"{kind}-{place}" for kind in ("cron", "one", "all") for place in ("directory", "bucket")]
@@ -49,6 +52,9 @@ class Scene:
         self.log = work / "events"
         # The true time, the log index and the rows of each state that the backup must keep.
         self.states = []
+        # The index of the last commit to which the leader has given a time in the future.
+        self.future_index = 0
+        self.wrong_times = []
         self.node = Server(program, work / "node", address, ())
         self.node.enter = self.machines["leader"].enter
         self.node.launch()
@@ -161,16 +167,35 @@ class Scene:
         for name in self.machines if machine == "both" else [machine]:
             self.machines[name].set_clock(self.shift_s + error_s)
         self.commit()
+        self.wrong_times.append(self.now() + error_s)
+        if machine != "backup" and error_s > 0:
+            self.future_index = self.states[-1][1]
         if restarts:
             self.stop()
         self.advance(0)
 
-    def unreadable(self, reason):
+    def has_saved_age(self):
+        """Runs the backup once more. Returns whether the leader has no reason to commit its age again soon."""
         self.stop()
-        # A backup of all databases reads the files of an idle database only when its base backup is due.
+        self.update()
+        self.stop()
+        saved_s = int(self.sql("SELECT time_ms / 1000 FROM backups", SAVED_AGES))
+        return 0 <= self.now() - saved_s < MINUTE
+
+    def unreadable(self, reason):
+        # Any commit between the last change file and the new base backup is a gap, also that of an age.
         self.advance(20 * MINUTE)
+        wait_for("the saved age", self.has_saved_age)
+        self.commit()
+        self.stop()
         self.refuse(self.listed()["copies"][-1]["file"], reason)
         before = self.events()
+        # A backup of all databases reads the files of an idle database only when its base backup is due.
+        options, self.options = self.options, ["--copy-every=1ms"]
+        self.update()
+        self.stop()
+        self.options = options
+        self.advance(10 * MINUTE)
         self.commit()
         assert {"damaged", "copied"} <= set(self.events() - before)
         assert self.restore("--at=now")[0] == self.rows
@@ -186,12 +211,25 @@ class Scene:
     def await_exact_times(self):
         """Waits until a restore by time gives the newest state, as it must once the backup has healed."""
         moment, _, rows = self.states[-1]
+
+        def has_healed():
+            self.update()
+            newest = self.listed()["copies"][-1]
+            copied_at = datetime.fromisoformat(f"{newest['time']}Z").timestamp()
+            return newest["index"] >= self.future_index and copied_at < moment
+
+        # Only moments after the new base backup are exact, so that must come before the clocks move on.
+        wait_for("a base backup with the right time", has_healed)
         self.advance(6 * MINUTE)
         self.update()
         wait_for("exact times", lambda: self.restore(f"--at=@{int(moment)}")[0] == rows)
 
     def check(self):
         """No state is lost, and none is wrong without a word. The state after the accidents is exact."""
+        # Once a wrong time has really come, it contradicts the moments before it. So let it come first.
+        for wrong in sorted(self.wrong_times):
+            if self.now() < wrong < self.now() + HOUR:
+                self.advance(round(wrong - self.now()))
         self.calm()
         self.await_exact_times()
         self.calm()
@@ -419,8 +457,10 @@ def test_an_idle_cluster_is_pruned_although_its_last_transaction_is_older_than_t
     scene.commit()
     scene.commit()
     copies = len(scene.listed()["copies"])
-    time.sleep(71)
-    scene.update()
+    # One pause would count as only a minute.
+    for _ in range(2):
+        time.sleep(36)
+        scene.update()
     assert len(scene.listed()["copies"]) == 1 < copies
 
 
