@@ -14,7 +14,7 @@ from harness import downloaded
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
-VERSION = "v0.36.8"
+VERSION = "v0.40.4"
 ACCOUNT = {"identity": "ada@example.com", "password": "only for this test"}
 RECORDS = "/collections/notes/records"
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
