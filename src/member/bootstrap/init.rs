@@ -90,7 +90,12 @@ pub async fn create_cluster(
     loop {
         let round = poll(&connect, addresses, &mut proposed);
         let Ok(round) = timeout(limit.saturating_sub(begin.elapsed()), round).await else { break };
-        match round? {
+        let round = match round {
+            // A server that stops waiting closes its connections, as a server without a certificate would.
+            Err(InitError::Certificate(cause)) if is_created => InitRound::Blocked(cause),
+            round => round?,
+        };
+        match round {
             // Wait until a new cluster is usable, because the operator's next command will use it.
             InitRound::Exists { servers, is_settled } => {
                 found = Some(InitOutcome { is_created, servers });

@@ -1,9 +1,12 @@
 """Nodes with addresses of a network form a cluster only through `dqlite init`."""
 
 import json
+import select
 import shutil
 import socket
 import subprocess
+import threading
+from contextlib import suppress
 
 import pytest
 
@@ -50,6 +53,30 @@ def restart_empty(node):
     shutil.rmtree(node.directory)
     node.log.unlink()
     node.launch()
+
+
+def test_a_connection_that_closes_after_the_permission_is_no_problem_of_certificates(network, launch, dqlite):
+    """A node closes the connections that it has accepted when it stops waiting."""
+    node = launch("--cluster", ADDRESSES[0], "--listen=127.0.0.1:9002", *TLS, address=ADDRESSES[0])
+    closed = []
+
+    def forward(near):
+        with near, suppress(OSError):
+            if not has_no_identity([node]) and len(closed) < 5:
+                closed.append(near.recv(65536))
+                return
+            with socket.create_connection(("127.0.0.1", 9002)) as far:
+                while data := (source := select.select([near, far], [], [])[0][0]).recv(65536):
+                    (far if source is near else near).sendall(data)
+
+    def accept(listener):
+        while True:
+            threading.Thread(target=forward, args=[listener.accept()[0]], daemon=True).start()
+
+    says(node, ASKS_FOR_INIT)
+    threading.Thread(target=accept, args=[socket.create_server(("192.0.2.1", 9001))], daemon=True).start()
+    assert init(dqlite, ADDRESSES[0]) == "created"
+    assert len(closed) == 5
 
 
 def test_nodes_whose_volumes_are_missing_wait_for_them(network, launch, dqlite):
