@@ -187,7 +187,7 @@ unsafe extern "C" fn close(file: *mut Sqlite3File) -> c_int {
 unsafe extern "C" fn lock(file: *mut Sqlite3File, level: c_int) -> c_int {
     // SAFETY: SQLite calls this method.
     let guarded = unsafe { GuardedFile::of(file) };
-    // Without `LOCK_RESERVED` before it, the exclusive lock only serves a recovery or a checkpoint.
+    // Without `LOCK_RESERVED` before it, the exclusive lock serves recovery, a checkpoint or exclusive mode.
     if level > LOCK_SHARED && guarded.refuses(level == LOCK_RESERVED) {
         return READONLY;
     }
