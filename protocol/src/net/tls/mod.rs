@@ -232,13 +232,13 @@ impl Tls {
         let trust = self.settled.subscribe();
         let loaded = self.current();
         let accepting = async {
-            let hello = LazyConfigAcceptor::new(Acceptor::default(), Stream::Tcp(socket)).await;
-            let begun = hello.map_err(explained)?;
+            let mut hello = LazyConfigAcceptor::new(Acceptor::default(), Stream::Tcp(socket));
+            let begun = (&mut hello).await.map_err(|error| (error, hello.take_io()))?;
             let server = loaded.server_for(&begun.client_hello());
-            io::Result::Ok(begun.into_stream(server).into_fallible().await)
+            begun.into_stream(server).into_fallible().await.map_err(|(error, socket)| (error, Some(socket)))
         };
         let accepted = timeout(Duration::from_millis(TLS_HANDSHAKE_MS), accepting).await;
-        let (socket, connection) = match accepted.map_err(|_| io::Error::other("it was silent"))?? {
+        let (socket, connection) = match accepted.map_err(|_| io::Error::other("it was silent"))? {
             Ok(accepted) => accepted.into_inner(),
             Err((error, socket)) => return Err(self.refuse(socket, &address, error).await),
         };
@@ -248,23 +248,21 @@ impl Tls {
         Ok((encrypted(socket, connection.into()), grant.while_trusted(TrustWatch { chain, trust })))
     }
 
-    /// Handles a failed handshake. If a certificate is the cause, logs a warning, and lets the peer read the
-    /// TLS alert. Returns the error with a text for operators.
-    async fn refuse(&self, mut socket: Stream, address: &str, error: io::Error) -> io::Error {
+    /// Handles a failed handshake. Lets the peer read the TLS alert, and logs a warning if a certificate is
+    /// the cause. Returns the error with a text for operators.
+    async fn refuse(&self, socket: Option<Stream>, address: &str, error: io::Error) -> io::Error {
         let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
         // `Trust` has already warned about a certificate without rights, because only `Trust` knows the
         // certificate's names.
         let was_told = cause == Some(&CertificateError::ApplicationVerificationFailure.into());
         let is_refusal = matches!(cause, Some(Error::InvalidCertificate(_) | Error::AlertReceived(_)));
         let error = explained(error);
-        if !is_refusal {
-            return error;
-        }
-        if !was_told {
+        if is_refusal && !was_told {
             self.refusals.warn(address, &error.to_string());
         }
-        // In TLS 1.3 the peer sends its first request before it reads. If the socket were closed by then,
-        // that write would fail with "broken pipe", and the peer would never read the alert.
+        // Without TLS or with TLS 1.3, the peer sends its first request before it reads. If the socket were
+        // closed by then, the connection would be reset, and the peer would never read the alert.
+        let Some(mut socket) = socket else { return error };
         let discard = async {
             socket.shutdown().await?;
             while socket.read(&mut [0; 512]).await? > 0 {}

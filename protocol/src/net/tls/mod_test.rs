@@ -161,9 +161,15 @@ async fn who_does_not_encrypt_is_refused_and_both_sides_say_why() {
     let (near, far) = socket_pair().await;
     let plain = Stream::Tcp(near);
     plain.write_all(&[1, 0, 0, 0, 0, 0, 0, 0]).await.unwrap();
-    let refused = soon(tls.accept(Stream::Tcp(far))).await.err().unwrap();
+    let go_on = async move {
+        assert_eq!(read(&plain).await.unwrap()[0], crate::wire::handshake::TLS_ALERT);
+        // A closed socket would answer the first of these with a reset, and the second would fail.
+        for _ in 0..2 {
+            plain.write_all(&[0; 16]).await.unwrap();
+        }
+    };
+    let refused = soon(async { tokio::join!(tls.accept(Stream::Tcp(far)), go_on) }).await.0.err().unwrap();
     assert_eq!(refused.to_string(), "it does not encrypt: it needs a certificate of this cluster");
-    assert_eq!(soon(read(&plain)).await.unwrap()[0], crate::wire::handshake::TLS_ALERT);
     let (near, far) = socket_pair().await;
     let close = async {
         far.readable().await.unwrap();
