@@ -17,7 +17,7 @@ APPLICATIONS = Path(__file__).parent / "applications"
 DATASETTE = "datasette==0.65.7"
 DAEMON = "python-daemon==3.1.2"
 # Without the others, pip builds twenty releases to find these.
-HOME_ASSISTANT = ["homeassistant==2025.4.4", "bluetooth-data-tools==1.28.4", "habluetooth==6.1.0"]
+HOME_ASSISTANT = ["homeassistant==2027.1.0"]
 
 LIBRARY = """
     CREATE TABLE authors (id INTEGER PRIMARY KEY, name TEXT);
