@@ -399,7 +399,7 @@ def test_lack_of_memory_is_an_error(files):
         db = connect("link")
         db.execute("SELECT a FROM t").fetchall()
         used = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
-        resource.setrlimit(resource.RLIMIT_AS, (used + (20 << 20),) * 2)
+        resource.setrlimit(resource.RLIMIT_AS, (used + (int(sys.argv[1]) << 20),) * 2)
         # Without a temporary file, the transaction stays in memory.
         resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))
         try:
@@ -407,9 +407,10 @@ def test_lack_of_memory_is_an_error(files):
                 INSERT INTO t SELECT zeroblob(100000) FROM n''')
         except MemoryError:
             show(db, "INSERT INTO t VALUES (1)")"""
-    output, errors = python(code)
-    assert (output, rows()) == ("[]", 2)
-    assert "no memory" in errors
+    outputs, errors = zip(*(python(code, str(room_mb)) for room_mb in (20, 23, 29)), strict=True)
+    assert (outputs, rows()) == (("[]",) * 3, 4)
+    # At some limits, an allocation of SQLite itself is the first to fail, and the extension has nothing to say.
+    assert "no memory" in "".join(errors)
 
 
 def test_a_thread_with_a_small_stack_may_open_the_first_link(files):
