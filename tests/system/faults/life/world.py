@@ -104,6 +104,9 @@ class World:
 
         def is_sound():
             report = self.status()
+            if "error" in report:
+                problems[:] = [report["error"]]
+                return False
             problems[:] = self.problems_of(report)
             if self.profile.size > 1:
                 problems.extend(
