@@ -6,7 +6,8 @@
 //! to in these cases:
 //!
 //! * A full-text index has the table as its content, and goes by its rowids.
-//! * A trigger or a view names both the table and a rowid.
+//! * A trigger or a view names both the table and a rowid, unless it only adds rows to the table, and neither
+//!   chooses nor asks for their rowids.
 //! * Before the mistake, a column had this rowid as a value, and mostly other rowids of the table besides. If
 //!   the table has a primary key, the application has a better way to refer to its rows. Then only those
 //!   columns count that are named after the table or a rowid, or whose table the mistake has changed too.
@@ -40,13 +41,24 @@ pub fn user_of_rowids<'a>(
 ) -> Option<&'a SchemaObject> {
     let name = key(&table.original.name);
     objects.find(|object| match &*object.kind {
-        "trigger" | "view" => {
-            let tokens = tokens(&object.sql);
-            tokens.contains(&name)
-                && tokens.iter().any(|token| ["rowid", "_rowid_", "oid"].contains(&&**token))
-        }
+        "trigger" | "view" => may_use_rowids(&tokens(&object.sql), &name),
         _ => content(&object.sql).as_ref() == Some(&name) && id_column(object, &table.original) == Some(0),
     })
+}
+
+/// Returns whether a trigger or a view with these `tokens` may use the rowids of `table`.
+fn may_use_rowids(tokens: &[String], table: &str) -> bool {
+    let is_rowid = |token: &String| ["rowid", "_rowid_", "oid"].contains(&&**token);
+    let only_adds_rows = |at: usize| {
+        let mut columns =
+            tokens[at + 1..].iter().take_while(|token| !["values", "select"].contains(&&***token));
+        tokens[..at].last().is_some_and(|word| word == "into") && !columns.any(is_rowid)
+    };
+    let mut mentions = (0..tokens.len()).filter(|at| tokens[*at] == table);
+    match tokens.iter().any(|token| token == "last_insert_rowid") {
+        true => mentions.next().is_some(),
+        false => tokens.iter().any(is_rowid) && !mentions.all(only_adds_rows),
+    }
 }
 
 /// The columns that had the rowids of a table's restored rows as values, each with those rowids.

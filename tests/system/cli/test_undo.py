@@ -375,6 +375,26 @@ def test_only_a_row_whose_rowid_is_taken_gets_another_and_only_if_nothing_refers
     assert "its rowid 5, to which label.tag_id may refer" in shop.refusal("--index", mistake)
 
 
+@pytest.mark.parametrize(
+    ("body", "is_conflict"),
+    [
+        ("INSERT INTO log (deed) VALUES ('paid'); UPDATE person SET note = 1 WHERE rowid = new.payer", False),
+        ("INSERT INTO log (rowid, deed) VALUES (new.id, 'paid')", True),
+        ("INSERT INTO log VALUES ('paid'); UPDATE person SET note = last_insert_rowid()", True),
+        ("INSERT INTO log VALUES ('paid'); DELETE FROM log WHERE rowid = new.id", True),
+    ],
+)
+def test_a_trigger_that_only_adds_rows_does_not_refer_to_their_rowids(shop, body, is_conflict):
+    shop.commit(f"CREATE TRIGGER paid AFTER INSERT ON bill BEGIN {body}; END")
+    shop.commit("INSERT INTO log (rowid, deed) VALUES (100, 'first'), (101, 'second')")
+    mistake = shop.commit("DELETE FROM log WHERE deed = 'second'")
+    shop.commit("INSERT INTO log VALUES ('third')")
+    if is_conflict:
+        assert "its rowid 101, to which paid may refer" in shop.refusal("--index", mistake)
+    else:
+        assert "The rowid changes for 1 row of log" in shop.undo("--index", mistake, "--yes")
+
+
 # Makes SQLite claim to be another release, in which abs(7) is 8.
 OTHER_SQLITE = """
 #include <sqlite3.h>
