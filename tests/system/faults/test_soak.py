@@ -212,6 +212,11 @@ def test_resources_level_off(serve, mount_host, stage, work, run, dqlite, settin
         thirds = [floor(process, resource, amounts[n * size : (n + 1) * size]) for n in range(3)]
         unit = MB if resource in ("memory", "disk") else 1
         line = f"{process:8} {resource:12}" + "".join(f"{amount / unit:8.1f}" for amount in thirds)
+        if resource == "memory" and len(amounts) >= 15:
+            # These tell a leak from a single step.
+            size = len(amounts) // 15
+            parts = [floor(process, resource, amounts[n * size : (n + 1) * size]) for n in range(5, 15)]
+            line += "   from the second third on:" + "".join(f"{amount / unit:7.1f}" for amount in parts)
         print(line)
         if thirds[2] - thirds[1] > GROWTH_MAX[resource]:
             grown.append(line)
