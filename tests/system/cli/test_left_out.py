@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from cluster import Client, Refused, wait_for
+from cluster import STEADY_MS, Client, Refused, wait_for
 from harness.served import Server
 
 # Longer than an election, and than the pause between two questions to a member.
@@ -64,7 +64,10 @@ def test_nodes_that_were_left_out_stop_serving_and_stay_out_until_they_are_added
         assert "was left out" in dqlite("status", "-s", node.address, code=1)
     dqlite("-s", others[0].address, "--timeout", "1s", "--max-age", "any", "app", "SELECT v FROM t", code=1)
 
-    survivor.start()
+    # `dqlite add` fails if the leader changes.
+    for node in cluster.members:
+        node.options = [*node.options, f"--network-latency={STEADY_MS}ms"]
+        node.restart()
     for node in others:
         dqlite("add", "-s", cluster.servers, node.id, node.address, "--role", "voter")
     wait_for("the marks to go", lambda: not any(map(is_left_out, others)))

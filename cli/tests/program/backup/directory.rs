@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::copy;
-use crate::sandbox::{Sandbox, exec, with_value};
+use crate::sandbox::{Backup, Sandbox, exec, with_value};
 
 /// Returns the names of the files in a directory that begin with this text, in order.
 pub fn files(directory: &Path, beginning: &str) -> Vec<String> {
@@ -22,6 +22,12 @@ pub fn files(directory: &Path, beginning: &str) -> Vec<String> {
         names.filter(|name| name.starts_with(beginning) && name.ends_with(".lz4")).collect();
     names.sort();
     names
+}
+
+/// Stops a new backup once the leader has committed its age, so that the next commit is one of the test.
+fn stop_after_the_saved_age(backup: Backup, node: &TestNode) {
+    wait_until("the saved age", || node.open(BACKUPS_DATABASE).query("SELECT * FROM backups").is_ok());
+    backup.stop();
 }
 
 /// Returns a sandbox with the backup `old`, which the program of commit c65c5cb has written.
@@ -258,10 +264,7 @@ fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
 fn a_backup_that_finds_itself_damaged_says_so_and_begins_with_a_copy() {
     let sandbox = Sandbox::new();
     let node = with_value("a");
-    let first = sandbox.follow(&node, "backup", &[]).after("copied");
-    // The leader commits the backup's age. If that came after the stop, there would be a real gap.
-    wait_until("the saved age", || node.open(BACKUPS_DATABASE).query("SELECT * FROM backups").is_ok());
-    first.stop();
+    stop_after_the_saved_age(sandbox.follow(&node, "backup", &[]).after("copied"), &node);
     fs::write(sandbox.path("backup").join(&files(&sandbox.path("backup"), "copy-")[0]), "damaged").unwrap();
     let mut backup =
         sandbox.follow(&node, "backup", &["--copy-every", "200ms"]).after("damaged").after("copied");
@@ -296,7 +299,7 @@ fn a_time_among_transactions_that_a_restarted_node_has_applied_again_is_refused(
     let sandbox = Sandbox::new();
     let now = || jiff::Timestamp::now().to_string();
     let mut node = with_value("a");
-    sandbox.follow(&node, "backup", &[]).after("copied").stop();
+    stop_after_the_saved_age(sandbox.follow(&node, "backup", &[]).after("copied"), &node);
     exec(&node, "app", "INSERT INTO t VALUES ('b')");
     std::thread::sleep(Duration::from_millis(2500));
     let between = now();
