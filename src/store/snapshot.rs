@@ -662,6 +662,8 @@ impl SyncingWriter {
 
 impl Write for SyncingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // One buffer can hold 25 MB of compressed zeros, so a stop must not wait for the next flush.
+        check_cancelled(&self.cancelled)?;
         self.buffer.extend_from_slice(bytes);
         if self.buffer.len() >= WRITE_SIZE {
             self.flush()?;

@@ -69,6 +69,18 @@ fn written(compression: Compression, content: &Content) -> tempfile::TempDir {
 }
 
 #[test]
+fn a_stop_ends_a_snapshot_within_a_block_however_well_it_compresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let fs: Arc<dyn Fs> = Arc::new(Disk);
+    let cancelled = Arc::<AtomicBool>::default();
+    let sink = SyncingWriter::create(&fs, &dir.path().join("content"), &cancelled).unwrap();
+    let mut content = ContentWriter::new(sink, Compression::Lz4, 1 << 30);
+    content.write_all(&vec![0; 128 << 10]).unwrap();
+    cancelled.store(true, Ordering::Relaxed);
+    assert_eq!(content.write_all(&vec![0; 128 << 10]).unwrap_err().to_string(), "the node stops");
+}
+
+#[test]
 fn the_metadata_is_that_of_the_c_library() {
     assert_eq!(encode_meta(&point()), golden_meta());
     assert_eq!(decode_meta(NAME, golden_meta().into()), Ok(point()));
