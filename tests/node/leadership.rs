@@ -171,7 +171,9 @@ impl InFlight {
         self.add("queue", queued, exec_sql("INSERT INTO t VALUES (1)"), NOT_LEADER);
         // What was committed before the part that was cut off stands, so that "not leader" would be wrong.
         let partly = format!("INSERT INTO t VALUES (1); INSERT INTO t {ENDLESS}");
+        let mut observer = self.client("partly");
         self.add("partly", self.client("partly"), exec_sql(&partly), LOST);
+        wait_until("the first part is committed", || observer.integer("SELECT count(*) FROM t") == 1);
         vec![holder]
     }
 }

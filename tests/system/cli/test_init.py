@@ -59,10 +59,11 @@ def test_a_connection_that_closes_after_the_permission_is_no_problem_of_certific
     """A node closes the connections that it has accepted when it stops waiting."""
     node = launch("--cluster", ADDRESSES[0], "--listen=127.0.0.1:9002", *TLS, address=ADDRESSES[0])
     closed = []
+    turns = threading.Semaphore(5)
 
     def forward(near):
         with near, suppress(OSError):
-            if not has_no_identity([node]) and len(closed) < 5:
+            if not has_no_identity([node]) and turns.acquire(blocking=False):
                 closed.append(near.recv(65536))
                 return
             with socket.create_connection(("127.0.0.1", 9002)) as far:
