@@ -49,7 +49,9 @@ struct LocalMethods {
     control: unsafe extern "C" fn(*mut Sqlite3File, c_int, *mut c_void) -> c_int,
     device_and_map_index: [*const c_void; 3],
     lock_index: Option<unsafe extern "C" fn(*mut Sqlite3File, c_int, c_int, c_int) -> c_int>,
-    others: [*const c_void; 4],
+    index_barrier: *const c_void,
+    unmap_index: Option<unsafe extern "C" fn(*mut Sqlite3File, c_int) -> c_int>,
+    fetch_and_unfetch: [*const c_void; 2],
 }
 
 /// The state of one guarded file. It begins with the file's new methods, so that the file points to it.
@@ -65,7 +67,7 @@ struct GuardedFile {
     owner: Cell<*const *mut c_void>,
     /// Whether a transaction reads in WAL mode. Otherwise SQLite takes the write lock only for housekeeping.
     is_reading_wal: Cell<bool>,
-    /// Whether any transaction has read in WAL mode.
+    /// Whether any transaction has read in WAL mode since SQLite last opened the WAL.
     has_read_wal: Cell<bool>,
     /// Whether a pragma for this file has asked for exclusive locking mode.
     is_exclusive: Cell<bool>,
@@ -102,7 +104,14 @@ pub unsafe fn guard(routines: Routines, path: &Path, opened_as: *const c_char, f
     // SAFETY: that VFS has static tables of methods, each with room for version 3.
     let original = unsafe { &*(*file).methods.cast::<LocalMethods>() };
     let guarded = GuardedFile {
-        methods: LocalMethods { close, lock, control, lock_index: Some(lock_index), ..*original },
+        methods: LocalMethods {
+            close,
+            lock,
+            control,
+            lock_index: Some(lock_index),
+            unmap_index: Some(unmap_index),
+            ..*original
+        },
         original,
         routines,
         path: path.into(),
@@ -212,6 +221,15 @@ unsafe extern "C" fn lock_index(file: *mut Sqlite3File, first: c_int, count: c_i
         guarded.has_read_wal.set(true);
     }
     code
+}
+
+unsafe extern "C" fn unmap_index(file: *mut Sqlite3File, delete: c_int) -> c_int {
+    // SAFETY: SQLite calls this method.
+    let guarded = unsafe { GuardedFile::of(file) };
+    // After two switches of the journal mode, SQLite may reopen the WAL in exclusive mode.
+    guarded.has_read_wal.set(false);
+    // SAFETY: SQLite's arguments are forwarded to the original method.
+    guarded.original.unmap_index.map_or(OK, |original| unsafe { original(file, delete) })
 }
 
 unsafe extern "C" fn control(file: *mut Sqlite3File, operation: c_int, argument: *mut c_void) -> c_int {

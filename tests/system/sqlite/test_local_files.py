@@ -112,10 +112,12 @@ unfetched = (db := connect("old.db")).execute("PRAGMA journal_mode")
 fails(db)
 del unfetched
 fails(connect(":memory:"), attach, "PRAGMA journal_mode = DELETE", exclusive, "VACUUM old")
+switches = [f"PRAGMA journal_mode = {mode}" for mode in ("WAL", "DELETE", "WAL")]
+fails(connect(":memory:"), attach, switches[0], "SELECT * FROM o", *switches[1:], exclusive)
 attempt(connect(":memory:"), f"{exclusive}; CREATE TABLE m (a); VACUUM INTO 'copy.db'")
 """
     *failures, backup = results(locked(OPEN_LINK + source))
-    assert len(failures) == 11 and "done" not in failures and backup == "done"
+    assert len(failures) == 12 and "done" not in failures and backup == "done"
     assert local(work / "old.db", "SELECT a FROM o") == [(1,)]
 
 
