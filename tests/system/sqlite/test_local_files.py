@@ -1,11 +1,14 @@
 """Under a lock, no write stays in an ordinary SQLite file by accident."""
 
+import json
 import sqlite3
+import subprocess
 import sys
 from contextlib import closing
 
 import pytest
 
+from cluster import PATIENCE_S, wait_for
 from instances import LOCK_LOST
 
 PRELUDE = """
@@ -169,10 +172,20 @@ def test_a_holder_that_writes_only_a_local_file_is_ended(locked, work):
     assert locked("connect('other/app.db').execute('SELECT * FROM u')") == ""
 
 
-def test_a_sql_client_counts_as_having_opened_the_database(locked, servers, stage, work):
+def test_a_sql_client_counts_as_having_opened_the_database(locked, servers, stage, work, run, dqlite):
     (work / "other").mkdir()
     write = "connect('other/cache.db').executescript('CREATE TABLE IF NOT EXISTS u (a); INSERT INTO u VALUES (1)')\n"
     assert locked(write + f"os.system('{stage.program} -s {servers} app .tables')") == "t\n"
     # A foreign driver sends no report.
     host, port = servers.split(":")
-    assert locked(write + f"node = socket.create_connection(('{host}', {port})); time.sleep(3)") == ""
+    connect = f"node = socket.create_connection(('{host}', {port})); sys.stdin.read()"
+    command = "run", "--lock-for=app.db", "--lock-timeout=10m", "--", sys.executable, "-Sc"
+    holder = run.start(stage.program, *command, PRELUDE + write + connect, stdin=subprocess.PIPE, cwd=work)
+
+    def has_opened():
+        locks = json.loads(dqlite("status", "-s", servers, "--json"))["locks"]
+        return any(lock["application"] and lock["application"]["opened"] for lock in locks)
+
+    wait_for("the holder to notice the connection", has_opened)
+    holder.stdin.close()
+    assert holder.wait(PATIENCE_S) == 0
