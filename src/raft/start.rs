@@ -52,8 +52,10 @@ impl Raft {
         let had_no_log = has_no_log(&start);
         let (snapshot_index, snapshot_term) = snapshot_position(&start);
         // The bootstrap entry at index 1 is committed by definition, because the log of every server in the
-        // cluster begins with that entry.
-        let bootstrapped = start.snapshot.is_none() && !start.log.is_empty();
+        // cluster begins with that entry. An entry of term 0 is not that entry, and the leader must replace
+        // it: cowsql writes it when it forces a configuration onto the empty log of a spare.
+        let bootstrapped =
+            start.snapshot.is_none() && start.log.header(Index(1)).is_some_and(|first| first.term > Term(0));
         self.commit_index = if bootstrapped { Index(1) } else { snapshot_index };
         self.applied_index = snapshot_index;
         self.snapshots = SnapshotSchedule::new(snapshot_index, start.snapshot_bytes);

@@ -133,10 +133,8 @@ impl LockedDirectory {
         let kept = kept_log(&*self.fs, &self.path, self.metadata, &loaded.log, snapshot)
             .map_err(|e| Error::Recover(describe("io: list", &self.path, &e)))?;
         let index = Index(kept.last_index).next();
-        let term = match Term(kept.term) {
-            Term(0) => Term(1),
-            highest => forced_term(highest)?,
-        };
+        // Term 0 does not show that the log is empty, because cowsql can force an entry of that term.
+        let term = if index == Index(1) { Term(1) } else { forced_term(Term(kept.term))? };
         self.prepare_replacement(index, loaded.log.next_index())
             .map_err(|e| Error::Recover(describe("io: remove an earlier recovery from", &self.path, &e)))?;
         if self.metadata.term < term {

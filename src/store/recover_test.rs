@@ -192,6 +192,15 @@ fn an_empty_directory_is_given_term_one_and_is_not_bootstrapped_again() {
 }
 
 #[test]
+fn an_entry_after_those_of_term_zero_gets_a_term_that_no_leader_has_used() {
+    let dir = tempfile::tempdir().unwrap();
+    append_forced(dir.path(), 1, 0);
+    for _ in 0..2 {
+        assert_eq!(recover(dir.path()), ForcedEntry { index: Index(2), term: Term(FORCED_TERM_STEP) });
+    }
+}
+
+#[test]
 fn a_term_without_room_above_it_is_refused() {
     let dir = written(&[1, u64::MAX / 2], u64::MAX / 2);
     let error = locked(dir.path()).recover(&forced(), AutoRecovery::On).unwrap_err();

@@ -1,8 +1,10 @@
 //! Servers that a forced recovery has left out return with their old directories.
 
 use crate::support::*;
-use dqlite::internals::raft::{Configuration, ConfiguredServer, RaftRole, ServerId};
-use dqlite::internals::store::{AutoRecovery, DataDirectory, IdFile};
+use dqlite::internals::raft::{
+    Configuration, ConfiguredServer, Entry, EntryKind, RaftRole, Seq, ServerId, Term,
+};
+use dqlite::internals::store::{AutoRecovery, DataDirectory, IdFile, Store, StoreOptions};
 use std::fs;
 
 const ROWS: &str = "SELECT group_concat(v) FROM t";
@@ -50,6 +52,15 @@ fn add(leader: &TestNode, member: &TestNode, role: u64) {
     if role != SPARE {
         client.assign(member.id, role).unwrap();
     }
+}
+
+fn with_roles(nodes: &[TestNode], roles: &[RaftRole]) -> Configuration {
+    let listed = |(node, role): (&TestNode, &RaftRole)| ConfiguredServer {
+        id: ServerId(node.id),
+        address: node.address.to_string(),
+        role: *role,
+    };
+    Configuration { servers: nodes.iter().zip(roles).map(listed).collect() }
 }
 
 fn has_alarm(node: &TestNode) -> bool {
@@ -139,14 +150,8 @@ fn old_voters_that_have_only_elected_a_leader_raise_no_alarm() {
 #[test]
 fn old_voters_that_the_recovery_lists_without_a_vote_rejoin_and_do_not_depose_the_leader() {
     let mut cluster = stopped_cluster();
-    let roles = [RaftRole::Voter, RaftRole::Standby, RaftRole::Spare];
-    let listed = |(node, role): (&TestNode, RaftRole)| ConfiguredServer {
-        id: ServerId(node.id),
-        address: node.address.to_string(),
-        role,
-    };
-    let servers = cluster.iter().zip(roles).map(listed).collect();
-    cluster[0].create().recover(&Configuration { servers }).unwrap();
+    let configuration = with_roles(&cluster, &[RaftRole::Voter, RaftRole::Standby, RaftRole::Spare]);
+    cluster[0].create().recover(&configuration).unwrap();
     cluster[1..].iter_mut().for_each(TestNode::start);
     exec_on(&cluster[1..], "UPDATE t SET v = 'stray'");
     cluster[0].start();
@@ -192,4 +197,36 @@ fn a_repeated_recovery_does_not_make_an_outdated_log_win() {
     assert_eq!(cluster.on_leader(|leader| leader.query(ROWS)), [[Cell::Text("newest".into())]]);
     wait_for_one_id(&cluster);
     cluster.converge();
+}
+
+/// Appends the entry that cowsql's recovery writes on a server that has never received an entry.
+fn recover_as_cowsql(spare: &TestNode, configuration: &Configuration) {
+    let mut directory = DataDirectory::open(spare.directory.path()).unwrap().lock().unwrap();
+    let loaded = directory.load(AutoRecovery::Off).unwrap();
+    let store = Store::start(directory, &loaded, StoreOptions::default(), Box::new(drop)).unwrap();
+    let entry = Entry { term: Term(0), kind: EntryKind::Change, payload: configuration.encode() };
+    store.append(loaded.next_index(), vec![entry], Seq(1));
+    store.stop().unwrap();
+}
+
+#[test]
+fn a_spare_whose_empty_log_was_recovered_catches_up_without_an_alarm() {
+    for (by_cowsql, by_us) in [(1, 0), (2, 0), (1, 1), (1, 2), (0, 1), (0, 2)] {
+        println!("recovered {by_cowsql} times by cowsql, and then {by_us} times by us");
+        let mut cluster = Cluster::with_roles(&[VOTER]);
+        cluster.exec("CREATE TABLE t AS SELECT 'old' AS v");
+        cluster.join(2, SPARE);
+        cluster.iter_mut().for_each(TestNode::stop);
+        let configuration = with_roles(&cluster, &[RaftRole::Voter, RaftRole::Spare]);
+        cluster[0].create().recover(&configuration).unwrap();
+        (0..by_cowsql).for_each(|_| recover_as_cowsql(&cluster[1], &configuration));
+        (0..by_us).for_each(|_| cluster[1].create().recover(&configuration).unwrap());
+        cluster.iter_mut().for_each(TestNode::start);
+        cluster.admit(2, cluster[1].address, STANDBY);
+        cluster.converge();
+        cluster[1].restart();
+        cluster.exec_repeatable("UPDATE t SET v = 'new'");
+        cluster.converge();
+        assert!(cluster[1].files("dropped-").is_empty());
+    }
 }
