@@ -28,7 +28,7 @@ from lxd import ROOT
 PATIENCE_S = 2 * lxd.PATIENCE_S
 # The smallest value that the hosts accept. Heartbeats come at half this interval.
 OFFLINE_THRESHOLD_S = 11
-# With this threshold, the removal of a leader fits between two heartbeats.
+# With this threshold, a whole step of a procedure fits between two heartbeats.
 RARE_HEARTBEATS_THRESHOLD_S = 600
 # The systemd units of both hosts kill a daemon that needs longer to stop.
 STOP_TIMEOUT_S = 30
@@ -91,6 +91,11 @@ class Member(lxd.Daemon):
         self.process = None
         # A daemon that cannot hand over its role exits with 1. Any other status is a crash.
         assert status in (0, 1), f"{self.name} ended with {status}"
+
+    def check_alive(self) -> None:
+        """A daemon may crash without a word in its log, so only its exit status shows the crash."""
+        status = self.process.poll()
+        assert status is None, f"{self.name} with {self.library} has ended with {status}"
 
     def request(self, method: str, path: str, body: object = None) -> Any:
         """Sends a request to the daemon's API. If that starts an operation, waits for its success."""
@@ -229,6 +234,14 @@ class Deployment:
         receiver = self.leader() if force else self.running()[0]
         receiver.request("DELETE", f"/1.0/cluster/members/{member.name}?force={int(force)}")
 
+    def make_heartbeats_rare(self) -> None:
+        self.leader().configure({"cluster.offline_threshold": RARE_HEARTBEATS_THRESHOLD_S})
+        # The round of heartbeats that is under way keeps the old interval, and nothing shows its end.
+        time.sleep(OFFLINE_THRESHOLD_S / 2)
+
+    def make_heartbeats_frequent(self) -> None:
+        self.leader().configure({"cluster.offline_threshold": OFFLINE_THRESHOLD_S})
+
     def remove_leader(self) -> None:
         """Removes the leader from the cluster while heartbeats are rare, and switches its machine off.
 
@@ -236,10 +249,8 @@ class Deployment:
         few seconds later. If its successor sends a heartbeat in between, the host finds a member without a
         Raft node, and adds the node again. That leftover stays for good, whichever library the host uses.
         """
+        self.make_heartbeats_rare()
         leader = self.leader()
-        leader.configure({"cluster.offline_threshold": RARE_HEARTBEATS_THRESHOLD_S})
-        # The round of heartbeats that is under way keeps the old interval, and nothing shows its end.
-        time.sleep(OFFLINE_THRESHOLD_S / 2)
         try:
             self.remove(leader)
         except lxd.Refused as error:
@@ -251,7 +262,7 @@ class Deployment:
             self.leader().request("DELETE", f"/1.0/cluster/members/{leader.name}?force=1")
         else:
             leader.kill()
-        self.leader().configure({"cluster.offline_threshold": OFFLINE_THRESHOLD_S})
+        self.make_heartbeats_frequent()
 
     def leader(self) -> Member:
         def find() -> Member | None:
@@ -282,6 +293,8 @@ class Deployment:
         """Waits until running members have these roles, and until each running member knows the roles."""
 
         def settled() -> bool:
+            for member in self.running():
+                member.check_alive()
             roles = self.roles()
             found = [roles.get(member.address) for member in self.running()]
             if None in found or (found.count(VOTER), found.count(STANDBY)) != (voters, standbys):
@@ -300,6 +313,7 @@ class Deployment:
 
     def create(self, member: Member, name: str) -> None:
         def created() -> bool:
+            member.check_alive()
             try:
                 member.request("POST", "/1.0/profiles", {"name": name})
             except lxd.Refused as error:

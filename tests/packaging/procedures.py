@@ -163,17 +163,47 @@ def start_cluster_with_spare(site: Deployment) -> None:
     site.check()
 
 
-@procedure
-def edit_addresses(site: Deployment) -> None:
-    """All addresses change, and each member is edited. This is the procedure of Incus and of LXD 5.0."""
-    start_cluster_with_spare(site)
+def change_all_addresses(site: Deployment, switched: Member | None = None) -> None:
+    """Kills, edits and starts all members, as the guides of Incus and of LXD 5.0 say.
+
+    The member `switched` is edited with its present library, and starts with ours.
+    """
+    # Each heartbeat writes, and a kill during a write leaves logs of different lengths. The original
+    # libraries can then take the edit's entry in one log for the write in another.
+    if site.library != OURS:
+        site.make_heartbeats_rare()
     in_parallel(Member.kill, site.members)
     addresses = move_to_port(site, 9443)
     for member in site.members:
         edit(member, addresses)
+    if switched:
+        switched.library = OURS
     in_parallel(Member.boot, site.members)
+    site.make_heartbeats_frequent()
+
+
+@procedure
+def edit_addresses(site: Deployment) -> None:
+    """All addresses change. Afterwards the stand-by must replace a killed leader."""
+    site.start_cluster(4)
+    change_all_addresses(site)
+    site.check(standbys=1)
+    site.check_failover()
+    site.check()
+
+
+@procedure
+def edit_spare(site: Deployment) -> None:
+    """All addresses change. The spare then starts with our library, and must replace a killed leader.
+
+    cowsql writes an entry of term 0 into the spare's empty log, and would itself crash on that entry.
+    """
+    start_cluster_with_spare(site)
+    [spare] = site.with_role(SPARE)
+    change_all_addresses(site, switched=spare)
     site.check()
     site.check_failover()
+    site.check()
 
 
 @procedure
