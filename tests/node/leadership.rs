@@ -91,6 +91,20 @@ fn every_request(leader: u64) -> Vec<(Request, &'static str, &'static str)> {
 }
 
 #[test]
+fn a_client_that_was_told_to_stay_learns_of_a_new_leader_from_its_first_statement() {
+    let cluster = Cluster::of(3);
+    let mut client = cluster[0].connect();
+    assert_eq!(brief(client.call(Request::Leader)), "leader 1");
+    cluster.transfer(0, 1);
+    cluster.exec("CREATE TABLE t (n INTEGER)");
+    assert_eq!(brief(client.call(Request::Client { id: 7 })), "welcome");
+    assert_eq!(brief(client.call(open_request("test.db"))), "database 0");
+    assert_eq!(brief(client.call(query_sql("SELECT n FROM t"))), NOT_LEADER);
+    assert_eq!(brief(client.call(exec_sql("INSERT INTO t VALUES (1)"))), NOT_LEADER);
+    assert_eq!(brief(client.call(open_request("test.db"))), NOT_LEADER);
+}
+
+#[test]
 fn every_request_is_answered_as_the_leadership_it_belongs_to_demands() {
     let cluster = Cluster::of(3);
     cluster.exec("CREATE TABLE t (n INTEGER)");

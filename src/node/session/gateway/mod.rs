@@ -214,6 +214,7 @@ async fn serve_session(client: Arc<ConnectedClient>, is_brief: bool, gateway: Ga
         gateway,
         protocol,
         is_brief,
+        has_claimed_leadership: false,
         lease: None,
         known_roles: Vec::new(),
         rollback: None,
@@ -238,6 +239,8 @@ struct GatewaySession {
     protocol: Protocol,
     /// Whether the process is short of file descriptors, so that this client must not open a database.
     is_brief: bool,
+    /// Whether the last response to LEADER has named this node, and no OPEN has followed yet.
+    has_claimed_leadership: bool,
     databases: SessionDatabases,
     memory: memory::SessionMemory,
     /// Read lease that the last response has granted to the client.
@@ -692,6 +695,7 @@ impl GatewaySession {
             leader = self.gateway.membership.leader();
         }
         let (id, address) = leader.as_ref().map_or((0, ""), |s| (s.id.0, s.address.as_str()));
+        self.has_claimed_leadership = id == self.gateway.membership.own_id().0;
         match self.protocol {
             Protocol::Current => response::server(&mut self.out, id, address.as_bytes()),
             Protocol::Legacy => response::legacy_server(&mut self.out, address.as_bytes()),
@@ -703,7 +707,15 @@ impl GatewaySession {
             return Err(failure::TOO_MANY_CLIENTS.into());
         }
         self.gateway.membership.grace_period_ended().await;
-        self.require_sql()?;
+        let may_open = self.require_sql();
+        if std::mem::take(&mut self.has_claimed_leadership) && may_open.is_err() {
+            // Answer as if the leadership had ended just after this request, which closes the database too.
+            // cowsql accepts OPEN on any node, so its driver looks for the new leader only after a failed
+            // statement. A failed OPEN would end a daemon of Incus that is starting.
+            response::db(&mut self.out, 0);
+            return Ok(());
+        }
+        may_open?;
         if self.databases.sql.is_some() {
             return Err(failure::ALREADY_OPEN.into());
         }
