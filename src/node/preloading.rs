@@ -138,7 +138,7 @@ impl Preloading<'_> {
         };
         let mut reached = None;
         let mut apply = |index: Index, entry: &Entry| {
-            // No entry has term 0. So if the first entry cannot be applied, the shortcut is given up.
+            // No election gives term 0. So if the first entry cannot be applied, the shortcut is given up.
             let (last, last_term) = reached.get_or_insert((Index(index.0 - 1), Term(0)));
             if let Some(snapshot) = snapshot.take() {
                 self.vfs.set_index(last.0);

@@ -8,7 +8,7 @@
 //!
 //! The module then restores the configuration (the membership list). At first only the snapshot counts as
 //! committed. Without a snapshot, only entry 1 does, which is the initial configuration and is the same on
-//! all servers.
+//! all servers unless it has term 0.
 //!
 //! Two rules keep the restarted server from voting too early:
 //!
@@ -52,8 +52,8 @@ impl Raft {
         let had_no_log = has_no_log(&start);
         let (snapshot_index, snapshot_term) = snapshot_position(&start);
         // The bootstrap entry at index 1 is committed by definition, because the log of every server in the
-        // cluster begins with that entry. An entry of term 0 is not that entry, and the leader must replace
-        // it: cowsql writes it when it forces a configuration onto the empty log of a spare.
+        // cluster begins with that entry. An entry of term 0 may differ from the leader's, which then
+        // replaces it. cowsql writes such an entry when it forces a configuration onto a spare's empty log.
         let bootstrapped =
             start.snapshot.is_none() && start.log.header(Index(1)).is_some_and(|first| first.term > Term(0));
         self.commit_index = if bootstrapped { Index(1) } else { snapshot_index };

@@ -28,8 +28,8 @@ pub struct Publisher {
     /// Applied index that was last published, and whether this server then had a copy that queries could
     /// use.
     published: (Index, bool),
-    /// Index of the position that is saved on disk. It starts at 1, because the first entry is always
-    /// committed.
+    /// Index of the position that is saved on disk. It starts at 1, because the first entry is only a
+    /// configuration.
     stored: Index,
     next_store: Time,
     /// Whether a recovery has left this server out, so that its databases are outdated and must not be read.
@@ -58,7 +58,7 @@ impl Publisher {
         let preloaded = replica.preloaded().map(|state| (state.index, state.term));
         match stored.max(preloaded) {
             // A sole voter is about to commit its whole log, so its queries only need to wait for the last
-            // index. Term 0 matches no entry, so this position does not commit anything by itself.
+            // index. No election gives term 0, so this position does not commit anything by itself.
             _ if is_sole_voter(core) => self.copy.set_recovered(position(status.last_index, Term(0))),
             Some((index, term)) => self.copy.set_recovered(position(index, term)),
             None => {}
