@@ -234,13 +234,14 @@ class Deployment:
         receiver = self.leader() if force else self.running()[0]
         receiver.request("DELETE", f"/1.0/cluster/members/{member.name}?force={int(force)}")
 
-    def make_heartbeats_rare(self) -> None:
-        self.leader().configure({"cluster.offline_threshold": RARE_HEARTBEATS_THRESHOLD_S})
+    def make_heartbeats_rare(self, until_restart: bool = False) -> None:
+        leader, key = self.leader(), "cluster.offline_threshold"
+        leader.configure({key: RARE_HEARTBEATS_THRESHOLD_S})
+        if until_restart:
+            # A daemon notices a change by SQL only when it starts.
+            leader.sql("global", f"UPDATE config SET value = '{OFFLINE_THRESHOLD_S}' WHERE key = '{key}'")
         # The round of heartbeats that is under way keeps the old interval, and nothing shows its end.
         time.sleep(OFFLINE_THRESHOLD_S / 2)
-
-    def make_heartbeats_frequent(self) -> None:
-        self.leader().configure({"cluster.offline_threshold": OFFLINE_THRESHOLD_S})
 
     def remove_leader(self) -> None:
         """Removes the leader from the cluster while heartbeats are rare, and switches its machine off.
@@ -262,7 +263,7 @@ class Deployment:
             self.leader().request("DELETE", f"/1.0/cluster/members/{leader.name}?force=1")
         else:
             leader.kill()
-        self.make_heartbeats_frequent()
+        self.leader().configure({"cluster.offline_threshold": OFFLINE_THRESHOLD_S})
 
     def leader(self) -> Member:
         def find() -> Member | None:

@@ -168,10 +168,10 @@ def change_all_addresses(site: Deployment, switched: Member | None = None) -> No
 
     The member `switched` is edited with its present library, and starts with ours.
     """
-    # Each heartbeat writes, and a kill during a write leaves logs of different lengths. The original
-    # libraries can then take the edit's entry in one log for the write in another.
+    # Each heartbeat writes, and a kill during a write leaves logs of different lengths. cowsql can then
+    # take the edit's entry in one log for the write in another.
     if site.library != OURS:
-        site.make_heartbeats_rare()
+        site.make_heartbeats_rare(until_restart=True)
     in_parallel(Member.kill, site.members)
     addresses = move_to_port(site, 9443)
     for member in site.members:
@@ -179,7 +179,6 @@ def change_all_addresses(site: Deployment, switched: Member | None = None) -> No
     if switched:
         switched.library = OURS
     in_parallel(Member.boot, site.members)
-    site.make_heartbeats_frequent()
 
 
 @procedure
