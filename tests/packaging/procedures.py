@@ -164,7 +164,7 @@ def start_cluster_with_spare(site: Deployment) -> None:
 
 
 def change_all_addresses(site: Deployment, switched: Member | None = None) -> None:
-    """Kills, edits and starts all members, as the guides of Incus and of LXD 5.0 say.
+    """Kills all members, edits each one as the guides of Incus and of LXD 5.0 say, and starts them.
 
     The member `switched` is edited with its present library, and starts with ours.
     """
