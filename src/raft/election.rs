@@ -589,6 +589,7 @@ impl Raft {
             return;
         }
         self.invite_to_roll_call(&from, &request, out);
+        self.compare_with_recovered_log(&request);
         if !disrupt_leader && self.protects_leader() {
             // The higher term is not adopted either, because a server that was disconnected must not depose a
             // working leader (dissertation 4.2.3).
@@ -697,6 +698,7 @@ impl Raft {
         if !self.configurations.current().is_voter(from.id) {
             return;
         }
+        let is_granted = result.granted && self.trusts_vote(from.id, result);
         let StateData::Candidate(candidate) = &mut self.state else { return };
         let asks_pre_vote = candidate.phase == CampaignPhase::PreVote;
         // A granted pre-vote repeats the term of the request, which is one higher than this server's term.
@@ -718,7 +720,7 @@ impl Raft {
                 self.timer.fires_at = Time(candidate.since.0 + self.timer.timeout_ms);
             }
         }
-        if result.granted && result.term == asked && answers_this {
+        if is_granted && result.term == asked && answers_this {
             candidate.votes.insert(from.id);
             self.count_votes(out);
         }

@@ -58,7 +58,7 @@ use super::{LoggedConfiguration, Raft};
 
 /// Term that C dqlite gives to a configuration entry that a forced recovery appends. Only at such an entry
 /// can the terms of a log decrease.
-const FORCED_BY_C: Term = Term(1);
+pub(super) const FORCED_BY_C: Term = Term(1);
 
 /// Positions of committed entries, each an index and a term, that an earlier process recorded on disk. The
 /// positions may be outdated or missing.

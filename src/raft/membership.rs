@@ -44,7 +44,7 @@ use super::planted::RaftDefect;
 use super::progress::ReplicationMode;
 use super::types::{Entry, EntryKind, Index, RaftRole, ServerId, Time, Token};
 use super::{Raft, StateData, StepError};
-use crate::config::{CONFIGURATION_SIZE_MAX, FORCED_TERM_STEP};
+use crate::config::CONFIGURATION_SIZE_MAX;
 use std::collections::BTreeSet;
 
 /// Leadership transfer in progress. The record outlives the leadership of this server, because the result is
@@ -209,11 +209,7 @@ impl Raft {
     /// same index and term. Raft would never notice the difference, and the two servers would disagree about
     /// the voters for ever. The new entry gives every server the leader's configuration.
     pub(super) fn repeat_forced_configuration(&mut self, out: &mut Outputs) -> bool {
-        let last_index = self.log.last_index();
-        let term_before = self.log.term_at(Index(last_index.0.saturating_sub(1)));
-        let is_forced = self.configurations.current_index() == last_index
-            && term_before.is_some_and(|before| self.log.last_term().0 >= before.0 + FORCED_TERM_STEP);
-        if !is_forced || self.configurations.current().servers.len() == 1 {
+        if !self.ends_with_forced_entry() || self.configurations.current().servers.len() == 1 {
             return false;
         }
         let configuration = self.configurations.current().clone();

@@ -267,6 +267,14 @@ impl Facts<'_> {
         if let Some(obstacle) = self.view.roll_call_obstacle {
             return self.roll_call_advice(obstacle);
         }
+        if let Some(id) = self.view.voter_beyond_recovery {
+            return format!(
+                "It does not count the vote of {}, which runs C dqlite and may have writes that this node's \
+                 forced recovery lacks. Start all voters. If no leader appears, stop all nodes, and repeat \
+                 the recovery on that node with this library.",
+                self.name(id)
+            );
+        }
         let campaign = self.view.elections.campaign.as_ref();
         match (self.own_role(), self.view.next_campaign) {
             (None, _) => "It waits for a leader that adds it.".into(),
