@@ -698,9 +698,10 @@ impl Raft {
         if !self.configurations.current().is_voter(from.id) {
             return;
         }
-        let is_granted = result.granted && self.trusts_vote(from.id, result);
-        let StateData::Candidate(candidate) = &mut self.state else { return };
+        let StateData::Candidate(candidate) = &self.state else { return };
         let asks_pre_vote = candidate.phase == CampaignPhase::PreVote;
+        let is_granted = result.granted && (!asks_pre_vote || self.counts_pre_vote(from.id, result));
+        let StateData::Candidate(candidate) = &mut self.state else { return };
         // A granted pre-vote repeats the term of the request, which is one higher than this server's term.
         let asked = if asks_pre_vote { self.term.next() } else { self.term };
         if result.term > asked {

@@ -185,9 +185,8 @@ pub struct Raft {
     completeness: Completeness,
     /// Other servers that are known to observe the voting rule on which a [`lease`] depends.
     lease_supporters: BTreeSet<ServerId>,
-    /// For voters that run C dqlite, whether a recovered log is known to be as new as theirs; see
-    /// [`forced_entry`].
-    covered_voters: BTreeMap<ServerId, bool>,
+    /// For voters that run C dqlite, whether their pre-votes count after a recovery; see [`forced_entry`].
+    counted_c_voters: BTreeMap<ServerId, bool>,
     read_leases: GrantedReadLeases,
     transfer: Option<LeadershipTransfer>,
     log: RaftLog,
@@ -283,7 +282,7 @@ impl Raft {
             lost_commits: LostCommits::default(),
             completeness: Completeness::default(),
             lease_supporters: BTreeSet::new(),
-            covered_voters: BTreeMap::new(),
+            counted_c_voters: BTreeMap::new(),
             read_leases: GrantedReadLeases::default(),
             transfer: None,
             log: RaftLog::default(),

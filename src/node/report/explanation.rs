@@ -267,11 +267,11 @@ impl Facts<'_> {
         if let Some(obstacle) = self.view.roll_call_obstacle {
             return self.roll_call_advice(obstacle);
         }
-        if let Some(id) = self.view.voter_beyond_recovery {
+        if let Some(id) = self.view.uncounted_voter {
             return format!(
                 "It does not count the vote of {}, which runs C dqlite and may have writes that this node's \
-                 forced recovery lacks. Start all voters. If no leader appears, stop all nodes, and repeat \
-                 the recovery on that node with this library.",
+                 forced recovery lacks. Start all voters. If there is no leader a minute later, stop all \
+                 nodes and run `dqlite recover` with the directories of all nodes.",
                 self.name(id)
             );
         }

@@ -130,8 +130,8 @@ fn refusals_have_their_reason_as_far_as_it_is_known() {
 #[test]
 fn a_vote_that_does_not_count_after_a_recovery_has_its_remedy() {
     let mut view = leaderless(&[RaftRole::Voter; 3]);
-    view.voter_beyond_recovery = Some(ServerId(2));
-    assert_says(&view, None, &["It does not count the vote of node 2", "repeat the recovery on that node"]);
+    view.uncounted_voter = Some(ServerId(2));
+    assert_says(&view, None, &["It does not count the vote of node 2", "run `dqlite recover`"]);
 }
 
 #[test]

@@ -72,7 +72,7 @@ pub struct RaftView {
     /// Reason why the roll call of this server has no result.
     pub roll_call_obstacle: Option<RollCallObstacle>,
     /// A voter whose vote does not count, because it may have entries that this server's recovery lacks.
-    pub voter_beyond_recovery: Option<ServerId>,
+    pub uncounted_voter: Option<ServerId>,
     /// Time of this server's next campaign, while there is no leader.
     pub next_campaign: Option<Time>,
     /// Election timeout in milliseconds.

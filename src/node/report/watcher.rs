@@ -314,7 +314,7 @@ impl Watcher {
         view.lag = core.follower_lag();
         view.campaign_obstacle = core.campaign_obstacle();
         view.roll_call_obstacle = core.roll_call_obstacle();
-        view.voter_beyond_recovery = core.voter_beyond_recovery();
+        view.uncounted_voter = core.uncounted_voter();
         view.next_campaign = view.leader.is_none().then(|| core.deadline()).flatten();
     }
 

@@ -1,5 +1,7 @@
 """Each voter of a mixed cluster is recovered by its own library, as with `cluster edit` of LXD and Incus."""
 
+import shutil
+
 import pytest
 
 from cluster import OURS, QUICK_MS, C, wait_for, with_library
@@ -55,7 +57,11 @@ def test_a_stale_log_that_we_have_recovered_does_not_win(members, recover, dqlit
     # These steps are the advice of the status.
     for member in newer, stale:
         member.kill()
-    recover(cluster, newer, OURS)
+    copies = [f"--from={member.directory}" for member in (stale, newer)]
+    voters = [f"--server={member.id}@{member.address}" for member in (stale, newer)]
+    dqlite("recover", *copies, *voters, "--yes")
+    shutil.rmtree(stale.directory)
+    shutil.copytree(newer.directory, stale.directory)
     newer.start(C)
     stale.start(OURS)
     assert cluster.query(ROWS) == [("early",), ("late",)]
@@ -78,12 +84,13 @@ def test_a_voter_that_starts_last_does_not_undo_the_writes_since_the_recovery(me
 
 
 @each_release
-def test_the_newer_log_is_elected_with_the_vote_of_c_dqlite(members, recover):
+@pytest.mark.parametrize("recovers_c", [C, OURS])
+def test_the_newer_log_is_elected_with_the_vote_of_c_dqlite(members, recover, recovers_c):
     cluster = members(OURS, C, C, latency_ms=QUICK_MS)
     newer, _, stale = cluster.members
     stop_all(cluster, stale)
-    for member in newer, stale:
-        recover(cluster, member, member.library)
+    recover(cluster, newer, OURS)
+    recover(cluster, stale, recovers_c)
     for member in newer, stale:
         member.start(member.library)
     assert cluster.query(ROWS) == [("early",), ("late",)]
