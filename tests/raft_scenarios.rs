@@ -24,6 +24,7 @@
 //! tick / expire                                        expire: at the deadline
 //! at 3000                                              time of the next input; else a millisecond later
 //! from 2 request-vote t5 7/t4 disrupt                  messages; also request-pre-vote; c: from a C server
+//!     forced                                               its last entry is that of a recovery
 //!     asks=7 roll-call / asks=7 present 1@one/voter        the question of a roll call; a reply
 //!     amnesia=9 change=5 leader=3                          in a reply: nonce, index of the configuration
 //!     precaution / lost=7 lost-term=2                      in a reply: no sign of a loss; a lost commit
@@ -332,6 +333,7 @@ fn parse_message(from: ServerId, words: &[&str], details: &[&str]) -> Result<Mes
                 disrupt_leader,
                 pre_vote,
                 supports_lease,
+                is_forced: has("forced"),
                 asks_log_end: value("asks")?.map(|nonce| Nonce(nonce as u16)),
                 roll_call: if has("present") {
                     Some(RollCall::Reply(Box::new(RollCallReply {
@@ -563,6 +565,7 @@ fn print_message(message: &Message) -> String {
             last_term,
             disrupt_leader,
             pre_vote,
+            is_forced,
             asks_log_end,
             roll_call,
             ..
@@ -583,7 +586,8 @@ fn print_message(message: &Message) -> String {
             }
             let pre = if *pre_vote { "pre-" } else { "" };
             let disrupt = if *disrupt_leader { " disrupt" } else { "" };
-            format!("request {pre}vote t{term} log {last_index}/t{last_term}{disrupt}")
+            let forced = if *is_forced { " forced" } else { "" };
+            format!("request {pre}vote t{term} log {last_index}/t{last_term}{disrupt}{forced}")
         }
         Message::RequestVoteResult(RequestVoteResult {
             term, log_end: Some((Nonce(nonce), end)), ..

@@ -393,6 +393,7 @@ impl Raft {
             disrupt_leader,
             pre_vote: phase == CampaignPhase::PreVote,
             supports_lease: true,
+            is_forced: self.ends_with_forced_entry(),
             asks_log_end: None,
             roll_call: None,
         };
@@ -810,7 +811,7 @@ impl Raft {
     pub(super) fn log_is_up_to_date(&self, request: &RequestVote) -> bool {
         let up_to_date =
             (request.last_term, request.last_index) >= (self.log.last_term(), self.log.last_index());
-        self.wrongly_compared_logs(request).unwrap_or(up_to_date)
+        self.wrongly_compared_logs(request).unwrap_or(up_to_date && !self.is_newer_than_recovered(request))
     }
 }
 

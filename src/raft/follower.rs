@@ -60,7 +60,7 @@ impl Raft {
     ) {
         let AppendEntries { prev_index, stamp, .. } = message;
         // Any leader, even one in a lower term, may have changed the logs that the voters have shown.
-        self.counted_c_voters.clear();
+        self.counted_voters.clear();
         if message.term < self.term {
             // The sender may have become the leader of the current term meanwhile, and must not take this
             // reply for the reply to one of its new messages. So the stamp is not returned, because the

@@ -1,14 +1,15 @@
-//! Keeps the entry of a forced recovery from winning an election against newer logs of C servers. These are
-//! servers that run C dqlite, or its fork cowsql.
+//! Keeps the entry of a forced recovery from winning an election against the newer log of a voter that this
+//! library has not recovered.
 //!
 //! A recovery appends its configuration with a term that is [`FORCED_TERM_STEP`] above the rest of the log
 //! (see `src/store/recover.rs`). That preserves the order of the logs if this library recovers all voters.
 //! But a host application such as LXD recovers each member with the library that the member has. C dqlite
-//! gives the entry the term 1, and cowsql the term of the entry before. A C server then votes for any log
-//! that we have recovered, and would lose the writes which that log lacks.
+//! gives the entry the term 1, and its fork cowsql the term of the entry before. By Raft's rule, such a voter
+//! would elect any log that we have recovered, and lose the writes which that log lacks.
 //!
-//! So while its log ends with a forced entry, a candidate counts the pre-vote of a C server only after it has
-//! compared the two logs as that server's own recovery would have left them. A reply does not show the
+//! So while a candidate's log ends with a forced entry, the two logs are also compared without the added
+//! terms. A voter that runs this library does that itself. A *C server*, which runs C dqlite or cowsql, does
+//! not, so the candidate counts its pre-vote only after making the comparison. A reply does not show the
 //! voter's log, so the candidate waits for the voter's own request for votes. If the voter's log is no newer,
 //! the candidate campaigns at once, before a majority with older logs can elect a leader.
 //!
@@ -25,6 +26,19 @@ use super::message::{RequestVote, RequestVoteResult};
 use super::types::{Index, ServerId, Term};
 use crate::config::FORCED_TERM_STEP;
 
+/// Whether the log that ends at `other` is newer than the log that ends with our entry at `forced`, apart
+/// from the terms that the recovery has added.
+fn is_newer(other: (Term, Index), forced: (Term, Index)) -> bool {
+    if other.0 == FORCED_BY_C {
+        // That entry hides the real term, so only the length decides, as it does among C servers.
+        return other.1 > forced.1;
+    }
+    let real_term = Term(forced.0.0.saturating_sub(FORCED_TERM_STEP));
+    // If we have recovered the other log too, Raft's own rule compares the two correctly.
+    let is_recovered_by_us = other.0.0.saturating_sub(real_term.0) > FORCED_TERM_STEP / 2;
+    !is_recovered_by_us && other > (real_term, forced.1)
+}
+
 impl Raft {
     /// Whether the log ends with a configuration that a recovery by this library has forced onto it.
     pub(super) fn ends_with_forced_entry(&self) -> bool {
@@ -34,25 +48,23 @@ impl Raft {
             && term_before.is_some_and(|before| self.log.last_term().0 >= before.0 + FORCED_TERM_STEP)
     }
 
-    /// Decides from a C server's request for votes whether its own pre-vote may count.
+    /// Whether this server's log is newer than that of a candidate which a recovery has made look newer.
+    pub(super) fn is_newer_than_recovered(&self, request: &RequestVote) -> bool {
+        let own_end = (self.log.last_term(), self.log.last_index());
+        request.is_forced && is_newer(own_end, (request.last_term, request.last_index))
+    }
+
+    /// Decides from a voter's request for votes whether that voter's own pre-vote may count.
     pub(super) fn compare_with_recovered_log(&mut self, request: &RequestVote) {
-        // Only C servers lack the support for leases.
-        let is_c_voter = !request.supports_lease && self.configurations.current().is_voter(request.candidate);
-        if !is_c_voter || !self.ends_with_forced_entry() {
+        if !self.ends_with_forced_entry() || !self.configurations.current().is_voter(request.candidate) {
             return;
         }
-        let (real_term, last_index) =
-            (Term(self.log.last_term().0 - FORCED_TERM_STEP), self.log.last_index());
-        let counts = if request.last_term == FORCED_BY_C {
-            // That entry hides the real term, so only the length decides, as it does among C servers.
-            request.last_index <= last_index
-        } else {
-            // If we have recovered the voter's log too, the voter compares the logs correctly by itself.
-            let is_recovered_by_us = request.last_term.0 > real_term.0 + FORCED_TERM_STEP / 2;
-            is_recovered_by_us || (request.last_term, request.last_index) <= (real_term, last_index)
-        };
-        self.counted_c_voters.insert(request.candidate, counts);
-        if counts {
+        let own_end = (self.log.last_term(), self.log.last_index());
+        if is_newer((request.last_term, request.last_index), own_end) {
+            self.counted_voters.insert(request.candidate, false);
+        } else if !request.supports_lease {
+            // Only C servers lack the support for leases.
+            self.counted_voters.insert(request.candidate, true);
             self.campaign_soon();
         }
     }
@@ -62,13 +74,13 @@ impl Raft {
     pub(super) fn counts_pre_vote(&mut self, voter: ServerId, result: &RequestVoteResult) -> bool {
         result.supports_lease
             || !self.ends_with_forced_entry()
-            || *self.counted_c_voters.entry(voter).or_insert(false)
+            || *self.counted_voters.entry(voter).or_insert(false)
     }
 
     /// Returns a voter whose pre-vote does not count, because it may have entries that the recovered log
     /// lacks.
     pub fn uncounted_voter(&self) -> Option<ServerId> {
-        let voter = self.counted_c_voters.iter().find(|(_, counts)| !**counts);
+        let voter = self.counted_voters.iter().find(|(_, counts)| !**counts);
         voter.map(|(id, _)| *id).filter(|_| self.ends_with_forced_entry())
     }
 }

@@ -69,6 +69,9 @@ pub struct RequestVote {
     /// Whether the sender observes the voting rule on which a leader's [lease](super::lease) depends. Flag
     /// bit 2; C dqlite sends 0.
     pub supports_lease: bool,
+    /// Whether a recovery by this library has forced the entry at `last_index` onto the log, so that
+    /// `last_term` makes the log look newer than it is. Flag bit 28; C dqlite sends 0.
+    pub is_forced: bool,
     /// Present if the message requests no vote, but is the request of a server with amnesia for the end of
     /// the leader's log. C dqlite refuses the request like any other pre-vote. Flag bit 3, with the nonce in
     /// bits 4 to 15; C dqlite sends 0.

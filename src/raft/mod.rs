@@ -39,7 +39,7 @@
 //! | startup | `start`, `stored_log` | restoring the state that was loaded from disk |
 //! | elections | `election`, `rng` | votes, pre-votes and randomised timers |
 //! | | `quick_failover` | detecting a dead leader sooner, with frequent heartbeats |
-//! | | `forced_entry` | votes of C dqlite for a log that a recovery has made look newer |
+//! | | `forced_entry` | votes for a log that a recovery has made look newer |
 //! | replication | `leader`, `barrier` | appending commands and no-op entries on the leader |
 //! | | `replication`, `progress` | sending entries, and tracking the log of each follower |
 //! | | `reply_counter` | matching C dqlite's replies, which have no request id, to requests |
@@ -185,8 +185,8 @@ pub struct Raft {
     completeness: Completeness,
     /// Other servers that are known to observe the voting rule on which a [`lease`] depends.
     lease_supporters: BTreeSet<ServerId>,
-    /// For voters that run C dqlite, whether their pre-votes count after a recovery; see [`forced_entry`].
-    counted_c_voters: BTreeMap<ServerId, bool>,
+    /// For each compared voter, whether its pre-vote counts after a recovery; see [`forced_entry`].
+    counted_voters: BTreeMap<ServerId, bool>,
     read_leases: GrantedReadLeases,
     transfer: Option<LeadershipTransfer>,
     log: RaftLog,
@@ -282,7 +282,7 @@ impl Raft {
             lost_commits: LostCommits::default(),
             completeness: Completeness::default(),
             lease_supporters: BTreeSet::new(),
-            counted_c_voters: BTreeMap::new(),
+            counted_voters: BTreeMap::new(),
             read_leases: GrantedReadLeases::default(),
             transfer: None,
             log: RaftLog::default(),

@@ -152,6 +152,7 @@ fn messages_of(term: u64) -> Vec<Message> {
         disrupt_leader: true,
         pre_vote,
         supports_lease: true,
+        is_forced: false,
         asks_log_end: None,
         roll_call: None,
     };
@@ -411,6 +412,7 @@ fn any_message() -> impl Strategy<Value = Message> {
                 disrupt_leader,
                 pre_vote,
                 supports_lease,
+                is_forced: disrupt_leader,
                 asks_log_end,
                 roll_call: parts[last_index.0 as usize % parts.len()].clone(),
             })

@@ -89,6 +89,7 @@ fn request() -> RequestVote {
         disrupt_leader: false,
         pre_vote: false,
         supports_lease: true,
+        is_forced: false,
         asks_log_end: None,
         roll_call: None,
     }

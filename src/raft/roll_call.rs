@@ -357,6 +357,7 @@ impl Raft {
             disrupt_leader: false,
             pre_vote: true,
             supports_lease: true,
+            is_forced: false,
             asks_log_end: Some(nonce),
             roll_call: Some(part),
         }

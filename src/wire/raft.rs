@@ -79,6 +79,7 @@
 //!            bit 25         reply: the sender has amnesia, with a nonce in bits 36 to 47
 //!            bit 26         reply: the amnesia is a precaution, and the sender has found no loss
 //!            bit 27         reply: a lost commit follows the configuration, where release 0.4.0 ignores it
+//!            bit 28         a recovery has forced the last entry onto the log
 //!
 //! type 4, RequestVoteResult
 //!     0 term | 8 granted (nonzero for yes) | 16 flags (absent from old servers)
@@ -147,6 +148,7 @@ const VOTE_DISRUPT: u64 = 1;
 const VOTE_PRE_VOTE: u64 = 1 << 1;
 const VOTE_SUPPORTS_LEASE: u64 = 1 << 2;
 const VOTE_ASKS_LOG_END: u64 = 1 << 3;
+const VOTE_FORCED: u64 = 1 << 28;
 const RESULT_PRE_VOTE: u64 = 1;
 const RESULT_SUPPORTS_LEASE: u64 = 1 << 1;
 const RESULT_LOG_LOST: u64 = 1 << 2;
@@ -358,6 +360,7 @@ fn encode_request_vote(message: &RequestVote) -> Bytes {
         | roll_call
         | flag(message.pre_vote, VOTE_PRE_VOTE)
         | flag(message.supports_lease, VOTE_SUPPORTS_LEASE)
+        | flag(message.is_forced, VOTE_FORCED)
         | message.asks_log_end.map_or(0, |nonce| VOTE_ASKS_LOG_END | encode_nonce(nonce));
     let words = [term.0, candidate.0, last_index.0, last_term.0, flags];
     let mut out = begin(MessageType::RequestVote, words.len() * 8 + reply.len());
@@ -634,6 +637,7 @@ fn decode_request_vote(header: &mut Reader) -> Result<Message, MessageError> {
         disrupt_leader: flags & VOTE_DISRUPT != 0,
         pre_vote: flags & VOTE_PRE_VOTE != 0,
         supports_lease: flags & VOTE_SUPPORTS_LEASE != 0,
+        is_forced: flags & VOTE_FORCED != 0,
         asks_log_end: (flags & VOTE_ASKS_LOG_END != 0).then(|| decode_nonce(flags)),
         roll_call,
     }))

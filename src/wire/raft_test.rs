@@ -315,7 +315,7 @@ fn install_snapshot() -> impl Strategy<Value = Message> {
 fn votes() -> impl Strategy<Value = Message> {
     let nonce = || proptest::option::of((0..Nonce::COUNT as u16).prop_map(Nonce));
     let request =
-        (any::<[u64; 4]>(), any::<[bool; 3]>(), nonce()).prop_map(|(words, flags, asks_log_end)| {
+        (any::<[u64; 4]>(), any::<[bool; 4]>(), nonce()).prop_map(|(words, flags, asks_log_end)| {
             Message::RequestVote(RequestVote {
                 term: Term(words[0]),
                 candidate: ServerId(words[1]),
@@ -324,6 +324,7 @@ fn votes() -> impl Strategy<Value = Message> {
                 disrupt_leader: flags[0],
                 pre_vote: flags[1],
                 supports_lease: flags[2],
+                is_forced: flags[3],
                 asks_log_end,
                 roll_call: match words[0] % 5 {
                     0 => None,

@@ -121,6 +121,7 @@ fn messages_of(term: u64) -> Vec<Message> {
         disrupt_leader: true,
         pre_vote: false,
         supports_lease: false,
+        is_forced: false,
         asks_log_end: None,
         roll_call: None,
     };

@@ -15,6 +15,7 @@ pub fn as_plain(message: Message, commit_index: Index, entries_max: usize) -> Me
         }
         Message::RequestVote(vote) => Message::RequestVote(RequestVote {
             supports_lease: false,
+            is_forced: false,
             asks_log_end: None,
             roll_call: None,
             ..vote

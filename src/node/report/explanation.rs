@@ -269,9 +269,9 @@ impl Facts<'_> {
         }
         if let Some(id) = self.view.uncounted_voter {
             return format!(
-                "It does not count the vote of {}, which runs C dqlite and may have writes that this node's \
-                 forced recovery lacks. Start all voters. If there is no leader a minute later, stop all \
-                 nodes and run `dqlite recover` with the directories of all nodes.",
+                "It does not count the vote of {}, which may have writes that this node's forced recovery \
+                 lacks. Start all voters. If there is no leader a minute later, stop all nodes and run \
+                 `dqlite recover` with the directories of all nodes.",
                 self.name(id)
             );
         }

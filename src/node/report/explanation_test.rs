@@ -38,6 +38,7 @@ fn asked() -> Elections {
             disrupt_leader: false,
             pre_vote: true,
             supports_lease: true,
+            is_forced: false,
             asks_log_end: None,
             roll_call: None,
         };

@@ -44,13 +44,14 @@ def stop_all(cluster, stale=None):
 
 
 @each_release
-def test_a_stale_log_that_we_have_recovered_does_not_win(members, recover, dqlite):
+@pytest.mark.parametrize("runs_newer", [C, OURS])
+def test_a_stale_log_that_we_have_recovered_does_not_win(members, recover, dqlite, runs_newer):
     cluster = members(C, C, OURS, latency_ms=QUICK_MS)
     newer, _, stale = cluster.members
     stop_all(cluster, stale)
     for member in cluster.members:
         recover(cluster, member, member.library)
-    newer.start(C)
+    newer.start(runs_newer)
     stale.start(OURS)
     reason = "does not count the vote of node 1"
     wait_for("the reason", lambda: reason in dqlite("status", "-s", stale.address, code=1))
@@ -62,21 +63,22 @@ def test_a_stale_log_that_we_have_recovered_does_not_win(members, recover, dqlit
     dqlite("recover", *copies, *voters, "--yes")
     shutil.rmtree(stale.directory)
     shutil.copytree(newer.directory, stale.directory)
-    newer.start(C)
+    newer.start(runs_newer)
     stale.start(OURS)
     assert cluster.query(ROWS) == [("early",), ("late",)]
     cluster.converge()
 
 
 @each_release
-def test_a_voter_that_starts_last_does_not_undo_the_writes_since_the_recovery(members, recover):
+@pytest.mark.parametrize("runs_others", [C, OURS])
+def test_a_voter_that_starts_last_does_not_undo_the_writes_since_the_recovery(members, recover, runs_others):
     cluster = members(C, C, OURS, latency_ms=QUICK_MS)
     *others, last = cluster.members
     stop_all(cluster)
     for member in cluster.members:
         recover(cluster, member, member.library)
     for member in others:
-        member.start(C)
+        member.start(runs_others)
     write(cluster, "new")
     last.start(OURS)
     cluster.converge()
