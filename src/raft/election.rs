@@ -560,7 +560,7 @@ impl Raft {
     /// Handles a RequestVote message: a request for a vote or pre-vote, or one of the requests of a server
     /// with amnesia that use the same message type.
     ///
-    /// Two rules differ from C dqlite:
+    /// Apart from the comparison of recovered logs, two rules differ from C dqlite:
     ///
     /// * **A server grants votes even if it is not a voter in its own configuration** (dissertation 4.2.2),
     ///   and the candidate decides whose votes count. C dqlite refuses such votes, which can block a cluster.
@@ -807,7 +807,7 @@ impl Raft {
 
     /// Whether the candidate's log is at least as up-to-date as this server's log, which ensures that a
     /// leader has all committed entries (dissertation 3.6.1). The last terms are compared first, then the
-    /// last indexes.
+    /// last indexes. After a recovery, [`forced_entry`](super::forced_entry) adds a second comparison.
     pub(super) fn log_is_up_to_date(&self, request: &RequestVote) -> bool {
         let up_to_date =
             (request.last_term, request.last_index) >= (self.log.last_term(), self.log.last_index());

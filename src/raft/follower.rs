@@ -59,7 +59,7 @@ impl Raft {
         out: &mut Outputs,
     ) {
         let AppendEntries { prev_index, stamp, .. } = message;
-        // Any leader, even one in a lower term, may have changed the logs that the voters have shown.
+        // Any leader, even one in a lower term, may have changed the logs that `forced_entry` has compared.
         self.counted_voters.clear();
         if message.term < self.term {
             // The sender may have become the leader of the current term meanwhile, and must not take this

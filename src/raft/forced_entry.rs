@@ -1,5 +1,5 @@
-//! Keeps the entry of a forced recovery from winning an election against the newer log of a voter that this
-//! library has not recovered.
+//! Keeps the entry of a forced recovery from winning an election against the newer log of a voter that
+//! another library has recovered.
 //!
 //! A recovery appends its configuration with a term that is [`FORCED_TERM_STEP`] above the rest of the log
 //! (see `src/store/recover.rs`). That preserves the order of the logs if this library recovers all voters.
@@ -11,7 +11,8 @@
 //! terms. A voter that runs this library does that itself. A *C server*, which runs C dqlite or cowsql, does
 //! not, so the candidate counts its pre-vote only after making the comparison. A reply does not show the
 //! voter's log, so the candidate waits for the voter's own request for votes. If the voter's log is no newer,
-//! the candidate campaigns at once, before a majority with older logs can elect a leader.
+//! the candidate campaigns soon, so that a majority with older logs has little time to elect a leader. Real
+//! votes need no check, because the pre-vote comes first.
 //!
 //! For example, S1 has 480 entries of term 7, and our recovery appends entry 481 of term 1,000,007. S2 and S3
 //! have 500 entries, and cowsql appends entry 501 of term 7. Both grant their pre-votes to S1, which does not
@@ -27,14 +28,14 @@ use super::types::{Index, ServerId, Term};
 use crate::config::FORCED_TERM_STEP;
 
 /// Whether the log that ends at `other` is newer than the log that ends with our entry at `forced`, apart
-/// from the terms that the recovery has added.
+/// from the terms that the recovery has added. Both indexes include a forced entry, so equal logs tie.
 fn is_newer(other: (Term, Index), forced: (Term, Index)) -> bool {
     if other.0 == FORCED_BY_C {
-        // That entry hides the real term, so only the length decides, as it does among C servers.
+        // C dqlite's forced entry hides the real term, so only the length decides, as among C servers.
         return other.1 > forced.1;
     }
     let real_term = Term(forced.0.0.saturating_sub(FORCED_TERM_STEP));
-    // If we have recovered the other log too, Raft's own rule compares the two correctly.
+    // Elections cannot have raised a term that far. If we have recovered both logs, Raft's rule is right.
     let is_recovered_by_us = other.0.0.saturating_sub(real_term.0) > FORCED_TERM_STEP / 2;
     !is_recovered_by_us && other > (real_term, forced.1)
 }
@@ -51,7 +52,9 @@ impl Raft {
     /// Whether this server's log is newer than that of a candidate which a recovery has made look newer.
     pub(super) fn is_newer_than_recovered(&self, request: &RequestVote) -> bool {
         let own_end = (self.log.last_term(), self.log.last_index());
-        request.is_forced && is_newer(own_end, (request.last_term, request.last_index))
+        request.is_forced
+            && !self.ends_with_forced_entry()
+            && is_newer(own_end, (request.last_term, request.last_index))
     }
 
     /// Decides from a voter's request for votes whether that voter's own pre-vote may count.
@@ -60,7 +63,7 @@ impl Raft {
             return;
         }
         let own_end = (self.log.last_term(), self.log.last_index());
-        if is_newer((request.last_term, request.last_index), own_end) {
+        if !request.is_forced && is_newer((request.last_term, request.last_index), own_end) {
             self.counted_voters.insert(request.candidate, false);
         } else if !request.supports_lease {
             // Only C servers lack the support for leases.

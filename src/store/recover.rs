@@ -32,7 +32,7 @@
 //! * **The order of the surviving logs is preserved.** An operator may force the same configuration onto a
 //!   second survivor, whose log ends with entry 480 of term 6. That server gets entry 481 of term 1,000,006.
 //!   Because the step is a constant, the log of S1 is still the more up-to-date one, and S1 wins the election
-//!   between the two. `src/raft/forced_entry.rs` protects the voters that we have not recovered.
+//!   between the two. `src/raft/forced_entry.rs` protects the logs that another library has recovered.
 //!
 //! # Repeated recoveries
 //!
