@@ -127,6 +127,10 @@ impl Facts<'_> {
                 return (format!("This node leads in term {term} and hands the leadership over."), true);
             }
             (ServerState::Leader, _) => return (format!("This node leads in term {term}."), true),
+            // A leader that has restarted with lost data is not silent, because it takes part in roll calls.
+            (_, Some(leader)) if view.roll_call_obstacle.is_some() => {
+                return (format!("{} led in term {term}.", sentence(self.name(leader))), false);
+            }
             (_, Some(leader)) if !self.is_silent(leader) => {
                 return (format!("{} leads in term {term}.", sentence(self.name(leader))), true);
             }

@@ -129,6 +129,16 @@ fn refusals_have_their_reason_as_far_as_it_is_known() {
 }
 
 #[test]
+fn messages_of_a_former_leader_do_not_hide_why_a_roll_call_fails() {
+    let mut view = leaderless(&[RaftRole::Voter; 3]);
+    view.leader = Some(ServerId(2));
+    view.heard.insert(ServerId(2), NOW);
+    assert_says(&view, None, &["leads in term 4."]);
+    view.roll_call_obstacle = Some(RollCallObstacle::CommitMissing(ServerId(2), Index(10)));
+    assert_says(&view, None, &["led in term 4.", "which no log has any more", "run `dqlite recover`"]);
+}
+
+#[test]
 fn a_vote_that_does_not_count_after_a_recovery_has_its_remedy() {
     let mut view = leaderless(&[RaftRole::Voter; 3]);
     view.uncounted_voter = Some(ServerId(2));
