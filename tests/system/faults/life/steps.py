@@ -19,6 +19,8 @@ from cluster import OURS, SPARE, STANDBY, VOTER, C, Refused, wait_for, with_libr
 
 # Size of a transaction that can be staged.
 LARGE = 8_600_000
+# A node reports a disk with less free space as full.
+FULL_DISK_BYTES = 512 << 10
 ENDS = ["stop", "kill", "cut the power"]
 FILES_OF_C = f"snapshot-.*|{CLOSED}|open-.*|metadata."
 
@@ -55,6 +57,18 @@ def use_up_segments(world, slot):
     """Writes more than the spare segments of a log hold. Returns the first error, if there is one."""
     errors = (world.attempt("two", world.history.statements("two", [(slot, 3 << 20)])) for _ in range(10))
     return next(filter(None, errors), None)
+
+
+def keep_full(machines):
+    """Fills the disks again, until no node makes room any more by replacing its log with a snapshot."""
+
+    def stay_full():
+        for machine in machines:
+            fill(machine.mount)
+        time.sleep(1)
+        return all(shutil.disk_usage(machine.mount).free < FULL_DISK_BYTES for machine in machines)
+
+    wait_for("the disks to stay full", stay_full)
 
 
 def fill_followers(world):
@@ -158,6 +172,7 @@ def fill_disks(world, source):
         # A large transaction is refused in advance, as is one that replaces the large row in slot 0. The
         # alert says that all writes have stopped.
         use_up_segments(world, slot=1)
+        keep_full(victims)
         world.expect_alert("DqliteDiskFull")
         truth.expect_true_status(world)
     for victim in victims:
